@@ -24,7 +24,7 @@ import numpy as np
 
 from totalorder.errors import EventRejected
 from totalorder.service.digests import mix, of_event, of_rejection, of_value
-from totalorder.service.handlers import Handler, encode_result, rejection_of
+from totalorder.service.handlers import LAZY_RESULTS, Handler, encode_result, rejection_of
 from totalorder.service.outbox import Outbox
 from totalorder.service.own_tables import DIGEST, LAST_ID, RULES, Counters
 from totalorder.service.program import Program
@@ -58,7 +58,7 @@ class EventFailed(Exception):
 
 
 class Batch(Run):
-    """One attempt at some events.
+    """One attempt at some events. `max_timers` is the size of a tick's parts.
 
     Attributes:
         index: The event whose handler runs.
@@ -70,8 +70,9 @@ class Batch(Run):
         sums: The replica's sum of digests before the batch, and after each applied event. Empty without digests.
     """
 
-    def __init__(self, program: Program, workspace: Workspace, events: EventBatch[Event]) -> None:
+    def __init__(self, program: Program, workspace: Workspace, events: EventBatch[Event], max_timers: int) -> None:
         self._program = program
+        self._max_timers = max_timers
         self._workspace = workspace
         self._events = events
         self._state = State(workspace, self)
@@ -117,6 +118,16 @@ class Batch(Run):
     def answered(self) -> Sequence[Stored]:
         """The rows of the requests that were applied, rejected or repeated."""
         return () if self._log is None else self._log.answered
+
+    @property
+    def expiry_ms(self) -> int | None:
+        """See RequestLog."""
+        return None if self._log is None else self._log.expiry_ms
+
+    def expire_requests(self) -> None:
+        """Let the ids of requests expire at the current event, which is a tick."""
+        self._log = self._log or RequestLog(self._workspace, self._program.own, self.counters, ())
+        self._log.note_tick(self.time_ms())
 
     def apply(self, first_rejection: EventRejected | None = None) -> int:
         """Apply and write a prefix of the events, and return its length. Raises EventFailed or the database's error.
@@ -185,7 +196,7 @@ class Batch(Run):
             if handler.deserializer is not None:
                 return handler.deserializer(self._event_at(index))
             value = self._values[index]
-            return handler.parse(b"null" if value is None else value)
+            return handler.parse_tombstone() if value is None else handler.parse(value)
         except Exception as error:
             if (rejection := handler.malformed(error)) is None:
                 raise
@@ -260,11 +271,11 @@ class Batch(Run):
 
         assert self._log is not None, "the batch has a request"
         digest = digest_of(self._topics[index], self._values[index])
-        if (first := self._log.find(request)) is None:
+        if (first := self._log.find(request, self.time_ms())) is None:
             outcome = call(handler, payload, True)
             self._log.record(request, digest, self.time_ms(), outcome)
         else:
-            outcome = outcome_of(first, digest)
+            outcome = outcome_of(first, digest, request.value_digest)
             self._log.answered.append(first)
         if isinstance(outcome, EventRejected):
             self.rejections[index] = outcome
@@ -280,6 +291,8 @@ class Batch(Run):
         result = None
         try:
             result = handler.function(payload, state)
+            if type(result) in LAZY_RESULTS:
+                handler.check_has_run(result)
             if has_caller:
                 outcome = encode_result(result)
             changes = state._changes()
@@ -353,7 +366,7 @@ class Batch(Run):
             for rows, key in self._misses:
                 keys[rows].append(key)
             for rows, own in keys.items():
-                self._workspace.load(rows, own)
+                self._workspace.preload(rows, own)
             self._misses.clear()
 
     def _run_dry(self, indexes: Sequence[int]) -> list[int]:
@@ -400,9 +413,9 @@ class Batch(Run):
         """See Run."""
         self._program.check_timer(name, key)
 
-    def check_output(self, topic: str) -> None:
+    def check_output(self, topic: str) -> Handler | None:
         """See Run."""
-        self._program.check_output(topic)
+        return self._program.check_output(topic)
 
     def next_id(self, state: State) -> int:
         """See Run. Dry runs count on, so that they find the keys of the rows that the real run will add."""

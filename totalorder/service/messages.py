@@ -1,13 +1,15 @@
 """Applies the messages of a service's own topic: a tick fires the due timers, and a switch raises the rules."""
 
+import time
 from contextlib import suppress
+from itertools import islice
 from typing import Any
 
 from sqlalchemy.exc import DBAPIError
 
 from totalorder.errors import EventRejected, StateError
 from totalorder.service import digests, own_topic
-from totalorder.service.batch import Batch, EventFailed
+from totalorder.service.batch import MAX_S, Batch, EventFailed
 from totalorder.service.handlers import Handler
 from totalorder.service.own_tables import RULES
 from totalorder.service.own_topic import Message
@@ -15,6 +17,9 @@ from totalorder.service.rows.violations import could_commit, is_violation, refus
 from totalorder.service.settings import Settings
 from totalorder.service.state import State
 from totalorder.service.timers import name_and_key
+
+Due = dict[str, tuple[str, Handler, Any]]
+"""The name, the handler and the key of each timer, in their order."""
 
 
 def comparison_in(topic: str, value: bytes | None, settings: Settings) -> Message | None:
@@ -62,6 +67,7 @@ class MessageBatch(Batch):
             self._check_rules(payload["rules"])
             self.counters.values[RULES] = max(self.rules(), payload["rules"])
         elif payload and payload["kind"] == own_topic.TICK:
+            self.expire_requests()
             self._fire_timers()
             if payload.get("by") == self._program.settings.id:
                 self.own_tick_ms = self.time_ms()
@@ -69,10 +75,29 @@ class MessageBatch(Batch):
     # --- a tick -------------------------------------------------------------------------------------------------------
 
     def _fire_timers(self) -> None:
-        due = {timer: self._parse_timer(timer) for timer in self.timers.due(self.time_ms())}
-        self._load_timers(due)
+        """Which timers fire must not depend on this replica, so a tick is one transaction.
 
-        for timer, (name, handler, key) in due.items():
+        It runs in parts that have the limits of a batch. No statement is then large, and the database is never idle.
+        """
+        due = {timer: self._parse_timer(timer) for timer in self.timers.due(self.time_ms())}
+        while due:
+            count = self._fire_part(dict(islice(due.items(), self._max_timers)))
+            due = {timer: it for timer, it in islice(due.items(), count, None) if timer not in self.timers.changed}
+            if due:
+                self._write_part()
+
+    def _write_part(self) -> None:
+        self.timers.write()
+        self._workspace.flush()
+        self._workspace.forget()
+        self._workspace.must_commit = True
+
+    def _fire_part(self, due: Due) -> int:
+        """Fire a prefix of the timers, and return its length."""
+        self._load_timers(due)
+        deadline = time.monotonic() + MAX_S
+
+        for count, (timer, (name, handler, key)) in enumerate(due.items(), 1):
             if timer in self.timers.changed:  # an earlier timer's handler has cancelled it, or set it again
                 continue
             self.timers.put(timer, None)
@@ -84,8 +109,11 @@ class MessageBatch(Batch):
             learn = self._program.prefetcher.learn
             has_learned = [learn(f":{name}", _as_fields(key), rows.table, row_key) for rows, row_key in self._misses]
             self._misses.clear()
+            if self._workspace.is_full or time.monotonic() > deadline:
+                return count
             if any(has_learned):
                 self._load_timers(due)
+        return len(due)
 
     def _parse_timer(self, timer: str) -> tuple[str, Handler, Any]:
         """A key was valid when its timer was set. If it no longer is, the code is wrong, and the replica is held."""
@@ -96,7 +124,7 @@ class MessageBatch(Batch):
         except Exception as error:
             raise EventFailed(self.index) from error
 
-    def _load_timers(self, due: dict[str, tuple[str, Handler, Any]]) -> None:
+    def _load_timers(self, due: Due) -> None:
         """Load the rows that the timers probably need. A colon keeps their names apart from those of topics."""
         keys: dict[str, list[object]] = {}
         for name, _, key in due.values():

@@ -53,7 +53,7 @@ class Prefetcher:
                 keys[model] += _keys(workspace.tables[model], names, own)
 
         for model, wanted in keys.items():
-            workspace.load(workspace.by_model[model], wanted)
+            workspace.preload(workspace.by_model[model], wanted)
 
 
 def _fields_of(payload: object) -> Mapping[str, Any]:
@@ -67,7 +67,14 @@ def _column(payloads: Sequence[Any], name: str) -> list[Any]:
     try:
         return list(map(itemgetter(name) if type(payloads[0]) is dict else attrgetter(name), payloads))
     except (AttributeError, LookupError, TypeError):  # a payload is malformed, or lacks an optional field
-        return [payload.get(name) if type(payload) is dict else getattr(payload, name, None) for payload in payloads]
+        return [_field(payload, name) for payload in payloads]
+
+
+def _field(payload: object, name: Any) -> Any:
+    """A dict's key need not be a text."""
+    if isinstance(payload, dict):
+        return payload.get(name)
+    return getattr(payload, name, None) if isinstance(name, str) else None
 
 
 def _keys(table: Table, names: Sequence[str], payloads: Sequence[object]) -> list[Any]:

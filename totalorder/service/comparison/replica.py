@@ -17,7 +17,7 @@ from totalorder.service import own_topic
 from totalorder.service.comparison.hashes import Selection, Summary, Sums
 from totalorder.service.comparison.snapshot import chunks_of, snapshot_of
 from totalorder.service.log import LOG
-from totalorder.service.own_tables import DIGEST, RULES
+from totalorder.service.own_tables import RULES, UNCOMPARED_COLUMNS, UNCOMPARED_COUNTERS
 from totalorder.service.settings import Settings
 from totalorder.service.worker.database import Database
 from totalorder.service.worker.publisher import Publisher, Record
@@ -129,8 +129,8 @@ class Comparer:
         for table in (*self._database.tables, *own.compared):
             if selection.tables is not None and table.name not in selection.tables:
                 continue
-            conditions = [table.sql.c.name != DIGEST] if table is own.counters else []
-            without = "result" if table is own.requests else ""  # a new null column or a new wording changes its text
+            conditions = [table.sql.c.name.not_in(UNCOMPARED_COUNTERS)] if table is own.counters else []
+            without = UNCOMPARED_COLUMNS if table in own.compared else ()
             for chunk in chunks_of(connection, table, *conditions, without=without):
                 _check_cancellation(response)
                 summary.add(table.name, len(table.key_fields), chunk)

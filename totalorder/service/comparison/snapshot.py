@@ -51,10 +51,10 @@ def _begin(connection: Connection) -> None:
 
 
 def chunks_of(
-    connection: Connection, table: Table, *conditions: ColumnElement[bool], without: str = ""
+    connection: Connection, table: Table, *conditions: ColumnElement[bool], without: Sequence[str] = ()
 ) -> Iterator[Sequence[Sequence[str | None]]]:
     """Stream a table's rows as cells: those of the key and then the others, each in the order of the columns' names."""
-    fields = [field for field in table.fields if field.name != without]
+    fields = [field for field in table.fields if field.name not in without]
     fields.sort(key=lambda field: (not field.column.primary_key, field.column.name))
     query = select(*(type_coerce(field.column, _Cell(field)) for field in fields)).where(*conditions)
     return connection.execute(query, execution_options={"yield_per": _CHUNK_ROWS}).partitions(_CHUNK_ROWS)

@@ -9,7 +9,9 @@ Nothing is kept between transactions.
 
 from collections.abc import Iterable, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
+from functools import lru_cache
 from itertools import filterfalse, groupby
+from operator import itemgetter
 from typing import Any, NamedTuple
 
 from sqlalchemy import Connection, NestedTransaction
@@ -20,6 +22,11 @@ from totalorder.service.rows.catalog import Rules
 from totalorder.service.rows.queries import Query
 from totalorder.service.rows.tables import Stored, Table
 
+MAX_BYTES = 16 << 20
+"""Of the large values in the loaded rows. A character counts as a byte."""
+_SMALL_CHARS = 1_000
+_FIRST_STEP = 32
+_GROWTH = 8
 _MIN_EARLY_ROWS = 500
 _MAX_SAVEPOINTS = 48
 """PostgreSQL slows down when a transaction has more than 64."""
@@ -65,6 +72,9 @@ class Workspace:
         self.is_deferred = any(own.is_deferred for own in rules.values())
         self.must_commit = False
         """Whether the transaction must end after the current event."""
+        self.is_full = False
+        """Whether a handler has needed a row beyond MAX_BYTES."""
+        self._bytes = 0
         self._steps: list[_Step] = []
         self._savepoints = 0
 
@@ -97,6 +107,33 @@ class Workspace:
 
     def load(self, rows: Rows, keys: Iterable[Any]) -> None:
         """Make the keys known."""
+        self._load(rows, keys)
+        self._check_room()
+
+    def preload(self, rows: Rows, keys: Iterable[Any]) -> None:
+        """Make the first keys known, with up to half of MAX_BYTES. The rest is for the rows that handlers miss.
+
+        Rows that may be large are loaded in growing steps, each of which gives an estimate for the next.
+        """
+        if not _large_names(rows.table):
+            self._load(rows, keys)
+            return
+
+        missing = list(dict.fromkeys(filterfalse(rows.known.__contains__, keys)))
+        limit = min(self._bytes + MAX_BYTES // 2, MAX_BYTES)
+        step = _FIRST_STEP
+        while missing and (before := self._bytes) < limit:
+            self._load(rows, missing[:step])
+            del missing[:step]
+            fitting = step * (limit - self._bytes) // max(self._bytes - before, 1)
+            step = min(step * _GROWTH, fitting + 1)
+
+    def _check_room(self) -> None:
+        if self._bytes >= MAX_BYTES:
+            self.is_full = True
+            self.must_commit = True
+
+    def _load(self, rows: Rows, keys: Iterable[Any]) -> None:
         table, known = rows.table, rows.known
         missing = dict.fromkeys(filterfalse(known.__contains__, keys))
         known.update(missing)
@@ -114,6 +151,8 @@ class Workspace:
     def _remember(self, rows: Rows, found: Sequence[Stored]) -> list[Any]:
         keys = list(map(rows.table.key_of, found))
         rows.known.update(zip(keys, found, strict=True))
+        for name in _large_names(rows.table):
+            self._bytes += sum(map(len, filter(None, map(itemgetter(name), found))))
         return keys
 
     def query(self, query: Query) -> Sequence[Any]:
@@ -121,7 +160,9 @@ class Workspace:
         records = self.connection.execute(query.statement).all()
         if query.table is None:
             return records
-        return self._remember(self.by_model[query.table.model], query.table.loaded(records))
+        keys = self._remember(self.by_model[query.table.model], query.table.loaded(records))
+        self._check_room()
+        return keys
 
     # --- changing -----------------------------------------------------------------------------------------------------
 
@@ -162,7 +203,9 @@ class Workspace:
         rows.known[key] = row
 
     def forget(self) -> None:
-        """Drop the loaded rows, because the database has changed them. Call `flush` first."""
+        """Drop the loaded rows, to make room or because the database has changed them. Call `flush` first."""
+        self._bytes = 0
+        self.is_full = False
         for rows in self.by_model.values():
             rows.known.clear()
 
@@ -229,6 +272,14 @@ class Workspace:
         for rows in self.by_model.values():
             rows.merged.clear()
         self.forget()
+
+
+@lru_cache(1_024)
+def _large_names(table: Table) -> list[str]:
+    """Return the attributes whose stored values may be large. Each is a text or bytes."""
+    sized = [field for field in table.fields if field.codec.kind in ("text", "binary", "json")]
+    lengths = {field.name: getattr(field.column.type, "length", None) for field in sized}
+    return [name for name, length in lengths.items() if length is None or length > _SMALL_CHARS]
 
 
 def _possible(table: Table, keys: list[Any]) -> list[Any]:

@@ -4,6 +4,7 @@
 - If the database refuses a statement, the batch is halved until one event is left. A violation rejects that event, and
   anything else holds the replica.
 - If the database is unavailable or lacks a migration, or the outbox is full, the replica is held.
+- If the database fails during a batch, the next one is half as large, because the cause may be a timeout.
 - If a commit is not confirmed or the process is fenced, the subscriber ends. The next one reads the stored position.
 
 A held replica retries without a limit, and never skips the event.
@@ -18,16 +19,17 @@ from typing import Any
 from totalorder.errors import Error, EventRejected, StoreUnavailable
 from totalorder.service.batch import Batch, EventFailed
 from totalorder.service.comparison.replica import Comparer
-from totalorder.service.log import LOG
+from totalorder.service.log import LOG, log_failure
 from totalorder.service.messages import MessageBatch, comparison_in
 from totalorder.service.program import Program
 from totalorder.service.rows.catalog import Rules, SchemaBehind
 from totalorder.service.rows.tables import Stored, Table
 from totalorder.service.rows.violations import is_violation, refused
 from totalorder.service.rows.workspace import Workspace
+from totalorder.service.worker.chore import MustWait
 from totalorder.service.worker.chores import Chores
 from totalorder.service.worker.database import Database
-from totalorder.service.worker.outputs import OutboxFull
+from totalorder.service.worker.limits import Limits
 from totalorder.subscriber import Subscriber
 from totalorder.subscriber.api.event_stream import ITERATE_S
 from totalorder.subscriber.api.handler_host import BlockingHost
@@ -45,7 +47,7 @@ _RULES_S = 30.0
 """How often a busy replica reads the schema again. It also does so after each failure."""
 YIELD_S = 60.0
 """After this long at one event, the process lets a standby try. A rolling deploy of the fix would otherwise wait."""
-_HOLDING = (OutboxFull, SchemaBehind, StoreUnavailable)
+_HOLDING = (MustWait, SchemaBehind, StoreUnavailable)
 _OUTAGES = (Cause.CONFLICT, Cause.LOCKED, Cause.UNAVAILABLE)
 
 
@@ -54,19 +56,23 @@ class Hold:
 
     def __init__(self) -> None:
         self.description = ""
+        """What any caller may learn of the hold."""
         self._location: object = None
         self._since = 0.0
         self._until = 0.0
         """When the hold counts as over without a further failure, because another worker may have passed the event."""
 
-    def note(self, event: Event, why: str) -> None:
+    def note(self, event: Event, error: Exception) -> None:
         """Note a failure at an event."""
         location = event.kafka_topic, event.partition, event.offset
         if location != self._location:
             self._since = time.monotonic()
         self._location = location
         self._until = time.monotonic() + _HOLD_S
-        self.description = f"{event_label(event)}: {why}"
+        if isinstance(error, MustWait):
+            self.description = f"The replica is held: {error}"
+        else:
+            self.description = "The replica is held by an error. The service's log has the cause"
 
     def end(self) -> None:
         """Note a commit."""
@@ -88,6 +94,7 @@ class Applier:
         program: Program,
         database: Database,
         hold: Hold,
+        limits: Limits,
         answer: Callable[[Sequence[Stored]], None],
         chores: Chores,
         comparer: Comparer,
@@ -99,13 +106,13 @@ class Applier:
         self._program = program
         self._database = database
         self._hold = hold
+        self._limits = limits
         self._answer = answer
         self._chores = chores
         self._comparer = comparer
 
         self._batch_class = Batch if program.settings.own_topic is None else MessageBatch
-        self._batch_size = self._limit = program.settings.batch_size
-        """The size of the next batch. It shrinks if one fails or ends early, so few events are prepared twice."""
+        self._batch_size = program.settings.batch_size
         self._rules: dict[Table, Rules] = {}
         self._rules_due_at = 0.0
         self._current: Event | None = None
@@ -115,6 +122,7 @@ class Applier:
         """Return when the subscriber has stopped, or when it should let a standby try."""
         host, subscriber = self._host, self._subscriber
         with host.running(), HandlerWatch(host, lambda: self._current, lambda: True).running():
+            host.source.names_events = False
             watched_s = host.source.unfinished_s
             host.source.unfinished_s = lambda: max(watched_s(), self._hold.age_s(), self._chores.failing_s())
 
@@ -131,7 +139,7 @@ class Applier:
             events = self._next_batch(waiting)
             self._current = events.split(1)[0][0]
             try:
-                self._chores.check_room()
+                events = self._chores.admit(events)
                 with self._comparing(self._current):
                     count = self._transact(events, rejection)
             except Exception as error:
@@ -158,7 +166,8 @@ class Applier:
         return not waiting
 
     def _next_batch(self, waiting: EventBatch[Event]) -> EventBatch[Event]:
-        events = waiting if len(waiting) <= self._limit else waiting.split(self._limit)[0]
+        limit = self._limits.events
+        events = waiting if len(waiting) <= limit else waiting.split(limit)[0]
         while len(events) > 1 and bytes_of(events) > MAX_BYTES:
             events = events.split(len(events) // 2)[0]
         return events
@@ -179,11 +188,16 @@ class Applier:
                 self._rules = self._database.read_rules(connection)
                 self._rules_due_at = time.monotonic() + _RULES_S
 
-            batch = self._batch_class(self._program, Workspace(connection, self._rules), events)
-            count = batch.apply(rejection)
-            applied = events if count == len(events) else events.split(count)[0]
-            self._subscriber.ack(applied, within=connection)
-            self._commit(connection)
+            batch = self._batch_class(self._program, Workspace(connection, self._rules), events, self._limits.timers)
+            try:
+                count = batch.apply(rejection)
+                applied = events if count == len(events) else events.split(count)[0]
+                self._subscriber.ack(applied, within=connection)
+                self._commit(connection)
+            except (*self._store.failures, StoreUnavailable, CommitUnknown) as error:
+                if not is_violation(error) and cause_of(error) is not Cause.LOCKED:
+                    self._limits.note_failure(len(events))
+                raise
             is_kept = self._store.keep(connection)
         finally:
             for end in () if is_kept else (connection.rollback, connection.close):
@@ -191,10 +205,7 @@ class Applier:
                     end()
 
         self._note_committed(applied, batch)
-        if batch.is_quick:
-            self._limit = min(2 * self._limit, self._batch_size)
-        elif count < len(events):
-            self._limit = count
+        self._limits.note_commit(count, len(events), is_quick=batch.is_quick)
         return count
 
     def _commit(self, connection: Any) -> None:
@@ -224,33 +235,30 @@ class Applier:
 
         if batch.rejections and LOG.isEnabledFor(logging.INFO):
             index, first = next(iter(batch.rejections.items()))
-            LOG.info(
-                "rejected %d of %d events. The first is %s: %s: %.200r",
-                *(len(batch.rejections), len(applied), event_label(applied[index]), first.kind, first.reason),
-            )
+            label = event_label(applied[index])
+            _log_rejection(f"{len(batch.rejections)} of {len(applied)} events. The first is {label}", first)
 
         if batch.rejected_timers:
             name, first = batch.rejected_timers[0]
-            count = len(batch.rejected_timers)
-            LOG.info("rejected %d timers. The first is named %r: %s: %.200r", count, name, first.kind, first.reason)
+            _log_rejection(f"{len(batch.rejected_timers)} timers. The first is named {name!r}", first)
 
     # --- failures -----------------------------------------------------------------------------------------------------
 
     def _narrow(self, error: Exception, size: int) -> bool:
         """Make the next batch smaller if the first event may be innocent. Returns whether it has."""
         if isinstance(error, EventFailed):
-            self._limit = max(error.index, 1)
+            self._limits.events = max(error.index, 1)
             return error.index > 0
-        if size == 1 or isinstance(error, SchemaBehind | OutboxFull) or cause_of(error) in _OUTAGES:
+        if size == 1 or isinstance(error, SchemaBehind | MustWait) or cause_of(error) in _OUTAGES:
             return False
-        self._limit = size // 2
+        self._limits.events = size // 2
         return True
 
     def _rejection_for(self, error: Exception) -> EventRejected | None:
         if not is_violation(error):
             return None
         assert self._current is not None, "an event is being applied"
-        LOG.info("the database has refused %s: %.500r", event_label(self._current), str(getattr(error, "orig", "")))
+        log_failure(logging.INFO, f"the database has refused {event_label(self._current)}", error)
         return refused()
 
     def _wait(self, error: Exception, failures: int) -> bool:
@@ -259,23 +267,24 @@ class Applier:
         assert event is not None, "an event is being applied"
         is_handlers = isinstance(error, EventFailed)
         cause = error.__cause__ if is_handlers and error.__cause__ is not None else getattr(error, "orig", error)
-        if not is_handlers and not isinstance(error, OutboxFull):
+        if not is_handlers and not isinstance(error, MustWait):
             self._store.reconnect()
         if source.journal is not None:
             source.journal.note_failure(event.sequence, failures, cause)
             source.journal.note_retry(event.sequence, failures + 1)
 
         wait_s = _BACKOFF.wait_s(failures) or 0.0
-        why = f"{type(cause).__name__}: {cause!s:.1000}"
-        self._hold.note(event, why)
-        LOG.warning(
-            "replica %r is held at %s, and retries in %g s: %s",
-            *(self._program.settings.id, event_label(event), wait_s, why),
-            exc_info=cause if is_handlers and failures == 1 else None,
-        )
+        self._hold.note(event, error)
+        text = f"replica {self._program.settings.id!r} is held at {event_label(event)}, and retries in {wait_s:g} s"
+        log_failure(logging.WARNING, text, cause, has_trace=is_handlers and failures == 1)
         resting: Any = self._host.rest(wait_s)
         run_blocking(resting)
         return not self._subscriber.stopped
+
+
+def _log_rejection(what: str, rejection: EventRejected) -> None:
+    LOG.info("rejected %s: %s", what, rejection.kind)
+    LOG.debug("its reason, which may quote rows: %.200r", rejection.reason)
 
 
 def _numbers_of(events: EventBatch[Event]) -> Sequence[int]:

@@ -62,6 +62,7 @@ class Database:
         for table, counter in ((self.own.timers, LAST_TIMER), (self.own.outbox, LAST_OUTPUT)):
             if table in self.own.all and not self.counter(connection, counter):
                 catalog.create_tables(connection, [table])
+        self.own.upgrade(connection)
 
     def counter(self, connection: Connection, name: str) -> int:
         """Return a counter's value."""
@@ -114,7 +115,7 @@ def _engine_for(given: str | URL) -> Engine:
         url = make_url(given)
         if url.drivername == "sqlite+aiosqlite":
             url = url.set(drivername="sqlite")
-        engine = create_engine(url)
+        engine = create_engine(url, hide_parameters=True)
     except (ArgumentError, ValueError):
         remedy = "Pass an Engine, or a URL such as postgresql+psycopg://user@host/name or sqlite:///name.db"
         raise SettingsError("Invalid database: it is not a SQLAlchemy URL", remedy=remedy) from None

@@ -1,6 +1,7 @@
 """Opens one subscriber after another, until the service stops or an error is permanent."""
 
 import asyncio
+import logging
 import threading
 import time
 from collections.abc import Callable, Mapping
@@ -25,20 +26,21 @@ from totalorder.errors import (
     SyncTimeout,
 )
 from totalorder.service.comparison.replica import Comparer
-from totalorder.service.log import LOG
+from totalorder.service.log import LOG, log_failure
 from totalorder.service.program import Program
 from totalorder.service.rows.catalog import SchemaBehind
 from totalorder.service.worker.applier import Applier, CommitUnknown, Hold
 from totalorder.service.worker.callers import Callers
 from totalorder.service.worker.chores import Chores
 from totalorder.service.worker.database import Database
+from totalorder.service.worker.limits import Limits
 from totalorder.service.worker.publisher import Publisher
 from totalorder.subscriber import Subscriber
 from totalorder.subscriber.api.event_stream import StreamInternals
 from totalorder.subscriber.cancellation import cancelled_when
-from totalorder.subscriber.event import Event, describe_error
+from totalorder.subscriber.event import Event
 from totalorder.subscriber.handlers.policy import Retry
-from totalorder.subscriber.standby.forwarder import ForwardedCall, Forwarder
+from totalorder.subscriber.standby.forwarder import ForwardedCall, Forwarder, OtherDatabase
 from totalorder.subscriber.sync.call import SyncCall
 
 _TRANSIENT = (
@@ -52,6 +54,10 @@ _REMEDIES = {
     "Stored position is out of date": "If the database was restored from a backup, use a new `replica` name and "
     'initial="stored:{id}". It then applies the events since the backup',
 }
+_COPY_REMEDY = (
+    "Give all workers of a replica the same `database`. To make a copy a replica of its own, use a new `replica` name "
+    'and initial="stored:{id}"'
+)
 _LOST_REMEDY = (
     "Skipping them would make this replica differ, so start it from a new backup of another "
     "(docs/operations/replicas.md)"
@@ -109,12 +115,21 @@ class Worker:
         self.turn = Turn()
         self._stopping = threading.Event()
         self._hold = Hold()
+        self._limits = Limits(settings.batch_size)
         self._last_error = ""
+        """Its class. The message may be about another caller's event."""
         self._has_caught_up = False
 
-        self.callers = Callers(database, settings.max_waiting, lambda: self.turn.subscriber is not None)
+        self.callers = Callers(database, settings.max_waiting, self._before_poll)
         self.publisher = Publisher(*settings.brokers())
         self._comparer = Comparer(settings, database, self.publisher)
+
+    def _before_poll(self) -> bool:
+        """Return whether this worker is the active one. A standby on a copy would poll for results without an end."""
+        turn = self.turn
+        if turn.subscriber is None:
+            turn.forwarder.verify()
+        return turn.subscriber is not None
 
     def stop(self) -> None:
         """End `run` after the current transaction. Safe in a signal handler."""
@@ -131,13 +146,16 @@ class Worker:
         """Return the error for a call that comes too late."""
         if self.failure is None:
             return SubscriptionEnded(f"The service {self._settings.id!r} has stopped")
-        return SubscriptionEnded(f"The service {self._settings.id!r} has ended: {describe_error(self.failure)}")
+        what = f"The service {self._settings.id!r} has ended: {type(self.failure).__name__}"
+        if isinstance(self.failure, SettingsError):  # any other message may be about another caller's event
+            return SubscriptionEnded(f"{what}: {self.failure.what}")
+        return SubscriptionEnded(what, remedy="The service's log has the cause")
 
     def obstacle(self) -> str:
-        """Return a sentence on what keeps this worker from applying events, if it knows."""
+        """Return a sentence on what keeps this worker from applying events, if it knows. Any caller may see it."""
         if self._hold.age_s():
-            return f"The replica is held at {self._hold.description}"
-        return self._last_error and f"The worker's last error was {self._last_error}"
+            return self._hold.description
+        return self._last_error and f"The worker's last error was {self._last_error}. Its log has the cause"
 
     # --- the thread of `run` ------------------------------------------------------------------------------------------
 
@@ -178,9 +196,8 @@ class Worker:
             except _TRANSIENT as error:
                 failures = 1 if time.monotonic() - began > _HEALTHY_S else failures + 1
                 wait_s = _BACKOFF.wait_s(failures) or 0.0
-                cause = getattr(error, "orig", error)
-                self._last_error = describe_error(cause)
-                LOG.warning("replica %r starts again in %g s: %s", self._settings.id, wait_s, cause)
+                self._last_error = type(error).__name__
+                log_failure(logging.WARNING, f"replica {self._settings.id!r} starts again in {wait_s:g} s", error)
             finally:
                 self.prepared.set()
                 over, self.turn = self.turn, Turn()
@@ -204,7 +221,9 @@ class Worker:
 
             chores.start()
             answer = self.callers.answer
-            Applier(subscriber, self._program, self._database, self._hold, answer, chores, self._comparer).run()
+            Applier(
+                subscriber, self._program, self._database, self._hold, self._limits, answer, chores, self._comparer
+            ).run()
             if subscriber.stopped or subscriber.finished:
                 self._stopping.set()
 
@@ -213,6 +232,8 @@ class Worker:
         try:
             with turn.forwarder.waiting(), cancelled_when(self._stopping.is_set):
                 return Subscriber(**self._options)
+        except OtherDatabase as error:
+            raise SettingsError(error.what, remedy=_COPY_REMEDY.format(id=self._settings.id)) from None
         except StateError as error:
             remedy = next((text for start, text in _REMEDIES.items() if error.what.startswith(start)), None)
             if remedy is None:
@@ -272,7 +293,7 @@ class Worker:
                 await self._sync_with(self.turn, left_s)
             except SyncTimeout as timeout:
                 raise SyncTimeout(timeout.what, remedy=self.obstacle() or timeout.remedy) from None
-            except (*_TRANSIENT, SubscriptionEnded):
+            except (*_TRANSIENT, SubscriptionEnded, OtherDatabase):  # the last one is about to end the worker
                 await asyncio.sleep(_RETRY_SYNC_S)
                 left_s = deadline - time.monotonic()
             else:

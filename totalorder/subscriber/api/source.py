@@ -174,6 +174,8 @@ class SubscriptionSource(StreamSource):
     """The number of events that were skipped because of a previous process's marks."""
     oldest_unfinished: Callable[[], Event | Lost | None] = staticmethod(lambda: None)
     """During `run`, returns the oldest event that is being handled or awaits a retry. Safe in any thread."""
+    names_events = True
+    """Whether the errors of `sync` may name that event. A service's callers must learn nothing of it."""
     unfinished_s: Callable[[], float] = staticmethod(lambda: 0.0)
     """Returns for how many seconds that event has been the oldest, or 0. Safe in any thread."""
 

@@ -18,7 +18,12 @@ try:
     from sqlalchemy.pool import SingletonThreadPool, StaticPool
     from sqlalchemy.util import greenlet_spawn
 
-    from totalorder.subscriber.positions.sqlalchemy_pools import BridgedConnections, ConnectionFailed, Connections
+    from totalorder.subscriber.positions.sqlalchemy_pools import (
+        BridgedConnections,
+        ConnectionFailed,
+        Connections,
+        adapt_to_poolers,
+    )
     from totalorder.subscriber.positions.sqlalchemy_reuse import ReusableConnection, begin
     from totalorder.subscriber.positions.sqlalchemy_transactions import compiled, parsed, require_transaction
 except ImportError as error:
@@ -67,7 +72,8 @@ class SqlAlchemyPositions(PositionStore):
     Args:
         engine: The Engine or AsyncEngine of the application's database. With an AsyncEngine, `AsyncSubscriber.run`
             gives its handler an AsyncConnection, and the store runs its own statements in a private event loop.
-        adopt: Set this once to move an id that had no store to this one. It resumes from the position saved in Kafka.
+        adopt: Set this for one start, to move an id that had no store to this one, or to add a new id to a database
+            that other ids use. An existing id resumes from the position saved in Kafka.
         async_engine: An AsyncEngine for the handlers, if the store should use a blocking `engine` for itself.
 
     Raises:
@@ -102,6 +108,10 @@ class SqlAlchemyPositions(PositionStore):
                 "engine shares a single connection: the store's queries would commit the application's transactions",
                 remedy="Create the engine without poolclass",
             )
+
+        adapt_to_poolers(engine)
+        if async_engine is not None:
+            adapt_to_poolers(async_engine.sync_engine)
 
         self._engine = engine
         self._async_engine = async_engine

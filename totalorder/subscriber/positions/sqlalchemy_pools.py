@@ -8,11 +8,11 @@ import asyncio
 import os
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from typing import Any, TypeVar
 from weakref import WeakSet
 
-from sqlalchemy import Connection, Engine, Pool, PoolProxiedConnection, QueuePool
+from sqlalchemy import Connection, Engine, Pool, PoolProxiedConnection, QueuePool, event
 from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.util import greenlet_spawn
 
@@ -23,6 +23,23 @@ T = TypeVar("T")
 
 class ConnectionFailed(SQLAlchemyError):
     """Wraps an error that SQLAlchemy does not translate, such as asyncpg's while it connects."""
+
+
+def adapt_to_poolers(engine: Engine) -> None:
+    """Stop psycopg from preparing statements behind a pooler, whose next server connection would not have them."""
+    if engine.dialect.driver == "psycopg" and not event.contains(engine, "connect", _stop_preparing_if_pooled):
+        event.listen(engine, "connect", _stop_preparing_if_pooled, insert=True)  # its rollback must undo no setting
+
+
+def _stop_preparing_if_pooled(connection: Any, record: Any) -> None:
+    """A pooler gives its client a process id of its own, for cancellations."""
+    driver = record.driver_connection
+    with closing(connection.cursor()) as cursor:
+        cursor.execute("SELECT pg_backend_pid()", prepare=False)
+        is_pooled = cursor.fetchone()[0] != driver.info.backend_pid
+    connection.rollback()
+    if is_pooled:
+        driver.prepare_threshold = None
 
 
 class Connections:

@@ -24,6 +24,7 @@ from totalorder.subscriber.positions.continuity import (
     SavepointContinuity,
     SqliteContinuity,
 )
+from totalorder.subscriber.positions.failures import keep_statement
 from totalorder.subscriber.positions.sqlalchemy_pools import ConnectionFailed
 
 _LOCK_SQLITE = "UPDATE totalorder_positions SET nonce = nonce WHERE 0"
@@ -150,6 +151,7 @@ class HandlerConnection(Connection):
     def _handle_dbapi_exception(self, e: BaseException, *arguments: Any, **named: Any) -> NoReturn:
         """Every error of the driver passes here. A listener of `handle_error` would slow the whole engine down."""
         if self.continuity is not None and isinstance(e, self.dialect.loaded_dbapi.Error):
+            keep_statement(e, arguments[0] if arguments else None)
             self.continuity.note_error(e)
         super()._handle_dbapi_exception(e, *arguments, **named)
 

@@ -6,15 +6,15 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 
-from totalorder.errors import StoreUnavailable, SubscriptionEnded
+from totalorder.errors import SettingsError, StoreUnavailable, SubscriptionEnded
 from totalorder.kafka.transport import Partition
-from totalorder.sequencer.wire.names import FEDERATION_PREFIX
 from totalorder.subscriber.options import Options
-from totalorder.subscriber.positions.store import Holder, PositionStore
+from totalorder.subscriber.positions.store import PositionStore
 from totalorder.subscriber.standby.channel import Receiver, Sender
 from totalorder.subscriber.standby.election import SILENCE_S
 from totalorder.subscriber.standby.messages import Message
 from totalorder.subscriber.standby.requester import Requester, Waiter
+from totalorder.subscriber.standby.same_database import Evidence, Verdict, read_row
 from totalorder.subscriber.sync.call import SyncCall
 from totalorder.subscriber.sync.tracker import CHECK_S, Reason
 from totalorder.subscriber.validation import check_seconds
@@ -28,7 +28,12 @@ _NO_RESPONSE = Reason(
     f"If that process has died, a standby takes over after {SILENCE_S:g} s, which needs the database and, unless it "
     "is live, `totalorder sequence`. Use a longer timeout, and check that all processes run the same release",
 )
+_VERIFY_S = 1.0
 _waiting: ContextVar["Forwarder | None"] = ContextVar("waiting", default=None)
+
+
+class OtherDatabase(SettingsError):
+    """A standby would never see the effects of the active process."""
 
 
 def is_database(store: object) -> bool:
@@ -44,6 +49,12 @@ def start_forwarding(options: Options, partition: Partition, digest: str) -> Non
         forwarder.start(options, partition, digest)
 
 
+def check_forwarding() -> None:
+    """Raise OtherDatabase if the Forwarder in whose `waiting` block the caller is has found that."""
+    if (forwarder := _waiting.get()) is not None:
+        forwarder.check()
+
+
 class Forwarder(Requester):
     """Forwards a standby's calls. Any thread may use it."""
 
@@ -51,7 +62,8 @@ class Forwarder(Requester):
         super().__init__("the active process", _NO_RESPONSE)
         self._note(_NOT_STARTED, math.inf)
         self._verified = ""
-        """The nonce of the last active process that was found in this process's database."""
+        self._evidence = Evidence()
+        self._is_refused = False
         self._readiness: Waiter | None = None
         self.has_succeeded = False
 
@@ -80,34 +92,49 @@ class Forwarder(Requester):
             self._readiness = self.open(lambda: None)
         return self.has_succeeded
 
+    def verify(self) -> None:
+        """Start a call that nobody waits for, unless there was a recent one. `check` raises its refusal."""
+        if not self._waiters and time.monotonic() - self._sent_at > _VERIFY_S:
+            self.open(lambda: None)
+
+    def check(self) -> None:
+        """Raise OtherDatabase if the active process is known to write to another database."""
+        if self._is_refused:
+            raise OtherDatabase(
+                f"The active process of {self._options.id!r} uses another database. This standby's is a copy or a "
+                "different one, and never gets that process's changes",
+                remedy="Give all processes of this id the same database. For a replica on a copy, use a new id and "
+                f'initial="stored:{self._options.id}"',
+            )
+
     def _accepts(self, response: Message) -> bool:
-        if not self._shares_database(response.active):
+        if not self._shares_database(response):
             return False
         self.has_succeeded = True
         return True
 
-    def _shares_database(self, active: str) -> bool:
-        """Return whether the id's row names a process. Its commits to another database would not be visible here."""
-        if self._verified and active == self._verified:
+    def _shares_database(self, response: Message) -> bool:
+        """Return whether this process can read what the responding one has committed."""
+        if self._verified and response.active == self._verified:
             return True
+        self._verified = ""
 
-        options = self._options
-        assert options.positions is not None, "only a standby with a database forwards its calls"
-        order = options.domain if options.federation is None else FEDERATION_PREFIX + options.federation.name
         try:
-            row = options.positions.read(Holder(id=options.id, domain=order, generation=0, nonce=""))
+            row = read_row(self._options)
         except StoreUnavailable as error:
             remedy = "Check that it is available, and that the active process does not use another database"
             self._note(Reason(f"its database: {error.what}", remedy))
             return False
 
-        if row is None or row.nonce != active:
-            what = f"an active process that uses {options.positions}"
+        verdict = self._evidence.judge(response, row, sent=self._sent)
+        if verdict is Verdict.SHARED:
+            self._verified = response.active
+        elif verdict is Verdict.OTHER:
+            self._is_refused = True
+        elif verdict is Verdict.UNKNOWN:
+            what = f"an active process that uses {self._options.positions}"
             self._note(Reason(what, "Give all processes of this id the same database"))
-            return False
-
-        self._verified = active
-        return True
+        return verdict in (Verdict.SHARED, Verdict.CURRENT)
 
 
 class ForwardedCall:
@@ -136,6 +163,7 @@ class ForwardedCall:
 
     def is_done(self, *, is_stopped: bool) -> bool:
         """See SyncCall."""
+        self._forwarder.check()
         if is_stopped:
             raise SubscriptionEnded("sync() cannot finish: the standby was stopped, was closed or failed to start")
         if self._waiter.response is not None:

@@ -43,6 +43,8 @@ class Message:
     what: str = ""
     remedy: str = ""
     committed: Committed | None = None
+    verified: str | None = None
+    row: str | None = None
 
 
 def key_of(id: str) -> bytes:  # noqa: A002
@@ -63,6 +65,7 @@ def decode_message(value: bytes | None) -> Message | None:
         if record["v"] != VERSION or record["kind"] not in ("request", "done", "pending"):
             return None
         texts = {name: text(record[name]) for name in ("standby", "digest", "active", "what", "remedy")}
+        texts |= {name: text(record[name]) for name in ("verified", "row") if name in record}
         committed = _committed(record["committed"]) if "committed" in record else None
         return Message(kind=record["kind"], number=number(record["number"]), committed=committed, **texts)
     except (ValueError, KeyError, TypeError):

@@ -42,6 +42,8 @@ class Requester(ABC):
         self._silence = silence
         self._name = secrets.token_hex(8)
         self._digest = ""
+        self._verified: str | None = None
+        """In a standby, the nonce of the active process that is known to write to its database, or empty."""
 
         self._changed = threading.Condition()
         """It protects the fields from here to `_skip_to`."""
@@ -138,7 +140,10 @@ class Requester(ABC):
         with self._changed:
             self._sent += 1
             self._sent_at = time.monotonic()
-        end = sender.send([Message(kind="request", standby=self._name, number=self._sent, digest=self._digest)])
+        request = Message(
+            kind="request", standby=self._name, number=self._sent, digest=self._digest, verified=self._verified
+        )
+        end = sender.send([request])
 
         with self._changed:
             if not self._awaits_response:

@@ -6,18 +6,28 @@ from collections.abc import Callable
 from contextlib import closing
 from dataclasses import dataclass, replace
 from queue import SimpleQueue
+from typing import Protocol
 
 from totalorder.errors import Error
 from totalorder.subscriber.monitoring.reporter import LOG
 from totalorder.subscriber.standby.channel import Receiver, Sender
 from totalorder.subscriber.standby.election import Candidate
 from totalorder.subscriber.standby.messages import MAX_TEXT_CHARS, REPEAT_S, Committed, Message
-from totalorder.subscriber.sync.call import SyncCall
 from totalorder.subscriber.sync.tracker import CHECK_S, Reason
 
-OpenCall = Callable[[Callable[[], object]], SyncCall]
+
+class Call(Protocol):
+    """What a request waits for, such as a SyncCall."""
+
+    def is_done(self) -> bool: ...
+    def reason(self) -> Reason: ...
+    def close(self) -> None: ...
+
+
+OpenCall = Callable[[Callable[[], object]], Call]
 """Starts a `sync` without a timeout. Its argument is the call's `wake`."""
 GetCommitted = Callable[[], Committed]
+ReadRow = Callable[[], str]
 MAX_ROUNDS = 32
 """Beyond this, a new round replaces the newest one. That delays a response, but never sends it early."""
 _WARN_S = 30.0
@@ -27,7 +37,7 @@ _WARN_S = 30.0
 class _Round:
     """A call, and each standby's last request that was read before the call began."""
 
-    call: SyncCall
+    call: Call
     requests: dict[str, Message]
     began_at: float
 
@@ -35,10 +45,18 @@ class _Round:
 class Rounds:
     """Decides which responses are due. `nonce` identifies this process. Not thread-safe.
 
-    An export gives `committed`, which is called after a round is done.
+    An export gives `committed`, which is called after a round is done. So is `read_row`, for a standby that has yet
+    to verify that it shares this process's database.
     """
 
-    def __init__(self, nonce: str, open_call: Callable[[], SyncCall], committed: GetCommitted | None = None) -> None:
+    def __init__(
+        self,
+        nonce: str,
+        open_call: Callable[[], Call],
+        committed: GetCommitted | None = None,
+        read_row: ReadRow | None = None,
+    ) -> None:
+        self._read_row = read_row
         self._committed = committed
         self._nonce = nonce
         self._open_call = open_call
@@ -60,7 +78,9 @@ class Rounds:
         if done:  # a round also covers the requests of all earlier ones
             committed = None if self._committed is None else self._committed()
             covered = self._remove(slice(done)).values()
-            return [replace(each, kind="done", active=self._nonce, committed=committed) for each in covered]
+            is_verified = all(each.verified in (None, self._nonce) for each in covered)
+            row = None if is_verified or self._read_row is None else self._read_row()
+            return [replace(each, kind="done", active=self._nonce, committed=committed, row=row) for each in covered]
         if new and now - self.pending[0].began_at >= REPEAT_S / 2:
             return self._reports(new, self.pending[0].call.reason(), now)
         return []
@@ -96,12 +116,13 @@ class Responder:
         me: Candidate,
         open_call: OpenCall,
         committed: GetCommitted | None = None,
+        read_row: ReadRow | None = None,
     ) -> None:
         self._digest = me.digest
         self._requests: SimpleQueue[Message] = SimpleQueue()
         self._changed = threading.Event()
         self._closed = threading.Event()
-        self._rounds = Rounds(me.nonce, lambda: open_call(self._changed.set), committed)
+        self._rounds = Rounds(me.nonce, lambda: open_call(self._changed.set), committed, read_row)
         self._warn_at = 0.0
         threading.Thread(target=self._read, args=[receiver], name="totalorder-standby-requests", daemon=True).start()
         threading.Thread(target=self._write, args=[sender], name="totalorder-standby-responses", daemon=True).start()

@@ -22,8 +22,9 @@ from totalorder.subscriber.standby.election import (
     encode_notice,
     key_of,
 )
-from totalorder.subscriber.standby.forwarder import is_database, start_forwarding
+from totalorder.subscriber.standby.forwarder import check_forwarding, is_database, start_forwarding
 from totalorder.subscriber.standby.responder import OpenCall, Responder
+from totalorder.subscriber.standby.same_database import read_row
 
 _LOG = logging.getLogger("totalorder.subscriber")
 _POLL_S = 0.2
@@ -61,7 +62,7 @@ class Turn:
         """Returns when this process is the active one. Call `end` later, unless this raises an error.
 
         Raises:
-            SettingsError: The active process has other topics.
+            SettingsError: The active process has other topics, or another database.
             SequencerUnavailable: The domain was not created within `start_timeout_s`.
             BrokerUnavailable: Kafka was unreachable for too long.
         """
@@ -81,7 +82,8 @@ class Turn:
         options = self._options
         partition = self._partition
         if is_database(options.positions):
-            self._responder = Responder(Receiver(options, partition), Sender(options, partition), self._me, open_call)
+            clients = Receiver(options, partition), Sender(options, partition)
+            self._responder = Responder(*clients, self._me, open_call, read_row=lambda: read_row(options).digest)
 
     def end(self) -> None:
         """Lets a standby take over at once. Call this after the last position is saved."""
@@ -136,6 +138,7 @@ class Turn:
         """Reads on, and returns the number of records. Only a new one shows a living process with other topics."""
         if is_cancelled():
             raise SubscriptionEnded(f"Standby was stopped: {self._who} did not become active")
+        check_forwarding()
         records = self._transport.poll(_POLL_S)
         for record in records:
             notice = decode_notice(record.value) if record.key == self._key else None

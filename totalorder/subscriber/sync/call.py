@@ -23,6 +23,7 @@ class _Source(Protocol):
     """The part of a SubscriptionSource that a call uses."""
 
     is_paused: bool
+    names_events: bool
     oldest_unfinished: Callable[[], Event | Lost | None]
 
     @property
@@ -133,7 +134,8 @@ class SyncCall:
         waited_s = now - self._began_at
         is_stuck = now - self._unfinished_since >= min(_IDLE_S, waited_s / 2)
         if self._unfinished is not None and is_stuck and self._request.has_target:
-            return Reason(f"the handler of {event_label(self._unfinished)}", _STUCK)
+            label = event_label(self._unfinished) if self._source.names_events else "an earlier event"
+            return Reason(f"the handler of {label}", _STUCK)
 
         is_idle = now - self._tracker.polled_at > min(_IDLE_S, self._timeout_s)
         return self._tracker.reason(self._request, _NOT_POLLED if is_idle else "")

@@ -1,8 +1,9 @@
 """A standby's `sync` and `caught_up` on a real broker."""
 
 import asyncio
+import sqlite3
 import threading
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager, closing, suppress
 
 import pytest
 from harness.thread_sequencer import ThreadSequencer
@@ -22,6 +23,7 @@ class Service:
         self.job = job
         self.folder = folder
         self.handled = 0
+        self.refusals = []
         self.gate = asyncio.Event()
 
     def write(self):
@@ -40,9 +42,12 @@ class Service:
         )
 
         async def run():
-            with suppress(to.SubscriptionEnded):
-                async with subscriber:
-                    await subscriber.run(self._handle, signals=False)
+            try:
+                with suppress(to.SubscriptionEnded):
+                    async with subscriber:
+                        await subscriber.run(self._handle, signals=False)
+            except to.SettingsError as error:
+                self.refusals.append(error)
 
         task = asyncio.create_task(run())
         try:
@@ -128,15 +133,11 @@ def test_a_late_response_does_not_end_a_later_call(service, monkeypatch):
 
 
 def test_a_standby_without_the_database_of_the_active_process_never_succeeds(service):
-    other = to.SqlitePositions(service.folder / "other.db")
-
     async def main():
         async with service.process() as active:
             await active.sync(60)
             async with service.process("other.db") as standby, service.process(None) as without_store:
                 await times_out_with(standby, "another database")
-                other._prepare()
-                await times_out_with(standby, "Give all processes of this id the same database")
                 with pytest.raises(to.Error, match="is not started"):
                     await without_store.sync()
                 assert not standby.caught_up
@@ -146,5 +147,30 @@ def test_a_standby_without_the_database_of_the_active_process_never_succeeds(ser
                 waiting = asyncio.create_task(standby.sync())
             with pytest.raises(to.SubscriptionEnded, match="stopped"):
                 await waiting
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize("is_copy", [True, False])
+def test_a_standby_on_a_copy_or_an_empty_database_is_refused(is_copy, service):
+    other = service.folder / "other.db"
+
+    async def main():
+        service.gate.set()
+        async with service.process() as active:
+            await active.sync(60)
+            if is_copy:
+                with closing(sqlite3.connect(service.folder / "shared.db")) as shared:
+                    shared.execute("VACUUM INTO ?", [str(other)])
+            else:
+                to.SqlitePositions(other)._prepare()
+
+            service.write()
+            async with service.process("other.db") as standby:
+                with pytest.raises(to.SettingsError, match="uses another database"):
+                    await standby.sync()
+                await async_wait_until(lambda: service.refusals, "its start has failed")
+                assert not standby.caught_up
+            await active.sync()
 
     asyncio.run(main())
