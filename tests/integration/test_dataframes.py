@@ -17,7 +17,7 @@ from waiting import wait_until
 
 import totalorder.spark
 from totalorder import LocalBroker, Reader
-from totalorder.errors import EventsLost, SequencerUnavailable, SettingsError, StateError
+from totalorder.errors import EventsLost, SequencerUnavailable, SettingsError, StateError, SyncTimeout
 from totalorder.kafka.kafka_python import clients
 from totalorder.sequencer.wire.control import Skip, encode_request
 from totalorder.spark import source
@@ -297,6 +297,10 @@ def test_deleted_events_fail_a_query_unless_allowed_and_deleted_stamps_always_do
     with pytest.raises(EventsLost, match="Stamps deleted"):
         shop.batch(startingOffsets=start, failOnDataLoss="false")
     assert shop.batch() == every[1:]
+    shop.delete(f"{shop.domain}.stamps", 2)
+    with pytest.raises(EventsLost, match="Stamps have expired"):
+        shop.batch()
+    assert set(shop.batch(failOnDataLoss="false")) < set(every[1:])
 
 
 @pytest.mark.parametrize("tasks", ["1", "3"])
@@ -308,7 +312,7 @@ def test_each_run_of_a_planned_batch_reads_what_kafka_has_then(shop, tasks):
     assert (from_empty(), strict(), pinned()) == (every, every, every[:6])
     shop.delete(shop.topics[0], 1)
     assert strict() == lenient() == every[1:]
-    shop.delete(shop.topics[0], 7)
+    shop.delete(shop.topics[0], 8)
     shop.delete(f"{shop.domain}.stamps", -1)
     later = shop.send(0)
     assert from_empty() == lenient() == later
@@ -317,16 +321,25 @@ def test_each_run_of_a_planned_batch_reads_what_kafka_has_then(shop, tasks):
             strict()
 
 
-def test_earliest_leaves_out_retained_events_only_with_a_warning_whose_remedy_reads_them(shop, caplog):
+def test_earliest_fails_rather_than_leave_out_retained_events_and_each_remedy_works(shop):
     before, _, after = shop.send(0, 5), shop.send(1), shop.send(0)
     shop.delete(shop.topics[1], 1)
     for read in (shop.batch, lambda **options: rows_after(shop.stream(**options), {})[1]):
-        assert read(startingOffsets="earliest") == after
-        assert len(re.findall("leaves out 5 events.*failOnDataLoss=false", caplog.text)) == 1
-        caplog.clear()
+        with pytest.raises(EventsLost, match=r"leave out 5 events.*failOnDataLoss=false") as refusal:
+            read(startingOffsets="earliest")
+        (position,) = re.findall(r"startingOffsets=(\S+\d)", refusal.value.remedy)
+        assert read(startingOffsets=position) == after
         assert read(startingOffsets="earliest", failOnDataLoss="false") == before + after
-        assert "leaves out" not in caplog.text
     assert shop.batch(endingOffsets=str(shop.events[4].position)) == before
+
+
+def test_a_batch_waits_for_the_stamp_of_a_published_event(shop):
+    shop.sequencer.stamping.clear()
+    shop.producer.send(shop.topics[0], value=b"").get(60)
+    with pytest.raises(SyncTimeout):
+        shop.batch(**{"kafkaConsumer.pollTimeoutMs": "2000"})
+    shop.sequencer.stamping.set()
+    assert shop.batch() == shop.receive(1)
 
 
 def test_a_topic_that_the_domain_does_not_read_is_named(shop, new_topic):
@@ -349,19 +362,34 @@ def test_topics_from_keys_need_no_kafka_topic(shop):
     wait_until(lambda: shop.batch(subscribe="ann"), "the event is read")
 
 
-def test_a_restart_that_adds_a_topic_warns_and_replays_the_last_batch_unchanged(shop, caplog):
+@pytest.mark.parametrize("kind", ["subscribe", "subscribePattern"])
+def test_a_restart_that_adds_a_topic_with_events_needs_its_start(shop, kind):
     missed, own = shop.send(1), shop.send(0)
     first, _ = rows_after(shop.stream(subscribe=shop.topics[0], startingOffsets="earliest"), {})
-    both = shop.stream()
-    assert rows_of(both, both.partitions({}, first)) == own
     later = shop.send(1)
-    second, rows = rows_after(both, first)
-    assert rows == later
-    (position,) = re.findall(f"adds '{shop.topics[1]}'.*endingOffsets=(\\S+)", caplog.text)
+    del shop.options["subscribe"]
+    topics = {kind: ("," if kind == "subscribe" else "|").join(shop.topics)}
+
+    both = shop.stream(**topics, startingOffsets="earliest")
+    assert rows_of(both, both.partitions({}, first)) == own, "a replay keeps its topics"
+    with pytest.raises(SettingsError, match=f"Added topic has earlier events.*'{shop.topics[1]}'") as refusal:
+        end_after(both, first)
+    old_spark = shop.stream(**topics)
+    with pytest.raises(SettingsError, match="Added topic has earlier events"):
+        old_spark.partitions(first, old_spark.latestOffset())
+
+    (position,) = re.findall(r"startingOffsets=(\S+\d)", refusal.value.remedy)
     assert shop.batch(subscribe=shop.topics[1], endingOffsets=position) == missed
-    caplog.clear()
-    rows_after(shop.stream(subscribe=shop.topics[1]), second)
-    assert "adds" not in caplog.text
+    second, rows = rows_after(shop.stream(**topics, startingOffsets=position), first)
+    assert rows == later
+    assert rows_after(shop.stream(subscribe=shop.topics[1]), second)[1] == []
+
+
+def test_a_restart_adds_a_topic_whose_first_event_follows_the_checkpoint(shop):
+    shop.send(0)
+    first, _ = rows_after(shop.stream(subscribe=shop.topics[0], startingOffsets="earliest"), {})
+    later = shop.send(1)
+    assert rows_after(shop.stream(), first)[1] == later
 
 
 @pytest.mark.parametrize("shop", [{"stamps": 2}], indirect=True)

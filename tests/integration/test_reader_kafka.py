@@ -74,7 +74,7 @@ def test_a_reader_and_its_command_give_what_a_subscriber_got(
         with Reader(topics[:1], start=events[99].position, until=events[200].position, **settings) as reader:
             part = [event for event in events[100:201] if event.topic == topics[0]]
             assert said(list(reader)) == said(part)
-    where = ("--domain", domain, "-b", servers)
+    where = ("--domain", domain, "-b", servers, "--until", "now")
     code, out, err = run(capsys, *topics, "--start", str(events[9].position), "--max", "5", "--json", *where)
     assert (code, [json.loads(line)["g"] for line in out.splitlines()]) == (0, [event.g for event in events[10:15]])
     assert json.loads(err) == {"position": str(events[14].position)}

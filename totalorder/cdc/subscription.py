@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterable
 from dataclasses import replace
-from typing import Any
+from typing import Any, Literal
 
 from totalorder.kafka.transport import Transport
 from totalorder.subscriber.api.call_guard import CallGuard
@@ -17,7 +17,7 @@ from totalorder.subscriber.options import Options
 from totalorder.subscriber.reading.topic_filter import TopicFilter
 from totalorder.subscriber.start import Start
 
-FindStart = Callable[[Transport], Start]
+FindStart = Callable[[Transport], Start | Literal["complete"]]
 
 
 class _CursorSource(DomainSubscriptionSource):
@@ -38,7 +38,8 @@ class _CursorSource(DomainSubscriptionSource):
         finally:
             if self.options.transport is None:
                 transport.close()
-        super()._start(replace(options, start=start, is_cursor=isinstance(start, AnyPosition)), choice)
+        options = replace(options, start=start, is_cursor=isinstance(start, AnyPosition), awaits_snapshot=True)
+        super()._start(options, choice)
         self.session.slow_saves.is_watching = False  # the stream, not the application, acknowledges these events
 
 

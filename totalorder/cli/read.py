@@ -51,7 +51,8 @@ def run(
         typer.Option(
             "--start",
             metavar="earliest|now|POSITION|TIME",
-            help='Where to start. "earliest" starts after the last event that Kafka has deleted from these topics. '
+            help='Where to start. "earliest" is the oldest event that Kafka has. If it has deleted later ones, '
+            "that needs --on-lost skip. "
             "A position, as printed by this command or `subscribe --json`, starts after that event. "
             "published:2026-11-30T18:00Z starts with the events that were published from then on, and a plain time "
             "with those that were stamped from then on. A time without a zone is local. "
@@ -64,8 +65,8 @@ def run(
             "--until",
             metavar="now|end|POSITION|TIME",
             help="Where to end: at a position (inclusive) or a time as for --start (exclusive). Default without "
-            '--follow: "now", the last stamped event. "end" also waits for the stamps of all events that Kafka '
-            "already has.",
+            '--follow: "end", which waits for the stamps of all events that Kafka already has. "now" is the last '
+            "stamped event. It needs no job, and is the default with --relay or --federation.",
         ),
     ] = None,
     follow: Annotated[
@@ -106,7 +107,7 @@ def run(
     as_json: Json = False,
     bookmarks: Bookmarks = False,
 ) -> None:
-    """Print the events, then write the last position to stderr. This needs no job and writes nothing to Kafka."""
+    """Print the events, then write the last position to stderr. This writes nothing to Kafka."""
     settings = kafka_settings(kafka)
     if follow and until is not None:
         raise SettingsError("--follow and --until exclude each other", remedy="Use one of them")
@@ -125,7 +126,8 @@ def run(
     check_options(Kind.RELAY_READER if relays else Kind.READER, {name: flag for name, flag in flags.items() if flag})
 
     is_endless = until is None and (follow or live)
-    end = None if is_endless else place_of("--until", "now" if until is None else until, *ENDS)
+    default_end = "now" if relays or federation is not None else "end"
+    end = None if is_endless else place_of("--until", default_end if until is None else until, *ENDS)
     with printing_warnings(as_json=as_json) as log:
         log.setLevel(logging.INFO)
         first = place_of("--start", start, "earliest", "now")

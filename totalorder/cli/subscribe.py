@@ -102,7 +102,7 @@ def run(
             "--start",
             metavar="saved|now|earliest|POSITION|TIME",
             help='Where to start. "saved" resumes at this id\'s position. "now" starts after all existing events. '
-            '"earliest" starts at the oldest point from which Kafka has every event of the topics. You can also give a '
+            '"earliest" starts at the oldest event that Kafka has of the topics. You can also give a '
             "position that --json printed, to start after it, or a time of publication such as "
             "published:2026-11-30T18:00Z. A plain time, also in milliseconds since 1970, is that of the stamps. "
             'Any value other than "saved" discards undelivered events before the new start position.',
@@ -113,8 +113,9 @@ def run(
         typer.Option(
             "--initial",
             metavar="now|complete|earliest|POSITION|TIME",
-            help="Where to start if this id has no saved position. Unlike --start, it has no effect on later runs. "
-            "complete is like earliest, but fails if Kafka has deleted earlier events or their stamps.",
+            help="Where to start if this id has no saved position. Later runs resume. Unless it is now, they refuse "
+            "to add a topic that has events. complete is like earliest, but fails if Kafka has deleted earlier events "
+            "or their stamps, or compacts a topic.",
         ),
     ] = "now",
     group: Annotated[

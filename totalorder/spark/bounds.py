@@ -19,6 +19,8 @@ from totalorder.subscriber.fetch.seek import StartLocator
 from totalorder.subscriber.fetch.time_bounds import TimeBounds
 from totalorder.subscriber.position import Position, stamped_witness
 from totalorder.subscriber.reading.machine import losses_in
+from totalorder.subscriber.reading.topic_filter import TopicFilter
+from totalorder.subscriber.session.resume.completeness import has_had_records
 from totalorder.subscriber.start import Published, Start
 from totalorder.subscriber.witness import Witness
 
@@ -59,7 +61,6 @@ class Bounds:
         self._grants_end = 0
         self._begins: dict[int, int] = {}
         self._idle: Idle | None = None
-        self._warning = ""
 
     def newest(self) -> Position:
         """Returns the position of the last stamp. Its g is 0 if Kafka has no stamps."""
@@ -68,6 +69,13 @@ class Bounds:
             self._newest = ends, scanner.last_marks()[1]
             self._newest_witness = scanner.witnesses.get(self._newest[1])
         return Position(self._options.domain, log, self._newest[1])
+
+    def present(self) -> Position:
+        """Like `newest`, once the chosen topics' events that Kafka has now are stamped. Raises SyncTimeout."""
+        with self._options.reader(start="now", until="end", on_lost="skip", warn_unseen=False) as reader:
+            while not reader.finished:
+                reader.poll_batch(timeout_s=_RETRY_S)
+        return self.newest()
 
     def witness_at(self, g: int) -> Witness | None:
         """Returns the batch with a g that the last call of `newest` has reached."""
@@ -130,7 +138,8 @@ class Bounds:
     def locate(self, point: Start, through: int = _NEVER) -> Position:
         """Returns a point's position. Raises SettingsError if it is in another order or after the last stamp.
 
-        "earliest" takes only the events up to g `through` into account.
+        "earliest" takes only the events up to g `through` into account. Unless losses are allowed, it raises EventsLost
+        rather than leave out events that Kafka still has.
         """
         if isinstance(point, Position):
             newest = self.newest()
@@ -142,11 +151,25 @@ class Bounds:
         if point != "earliest":
             with self._options.reader(start=point) as reader:
                 return reader.position
-        found, g = self._locator().earliest(self._read_grants(), through), 0
-        if self._options.fails_on_loss:
-            g = found.g
-            self._warning = f"{found}. To read them too, set failOnDataLoss=false" if found.left_out else ""
-        return self.newest().at(min(max(g, found.oldest_g), through))
+        return self._earliest(through)
+
+    def _earliest(self, through: int) -> Position:
+        fails = self._options.fails_on_loss
+        locator = self._locator()
+        if expired := locator.describe_expired():
+            if fails:
+                raise EventsLost(expired, remedy="To start at the oldest remaining stamp, set failOnDataLoss=false")
+            _LOG.warning("totalorder: %s. They are left out", expired)
+
+        found = locator.earliest(self._read_grants(), through)
+        if fails and found.left_out:
+            raise EventsLost(
+                f"History has a gap: {found}",
+                remedy="To read them, set failOnDataLoss=false. To begin after the gap, set "
+                f"startingOffsets={self.newest().at(found.g)}",
+            )
+        g = max(found.g, found.oldest_g) if fails else found.oldest_g
+        return self.newest().at(min(g, through))
 
     def locate_end(self, point: Start) -> Position:
         """Like `locate`, for the end of a query."""
@@ -164,11 +187,21 @@ class Bounds:
             times.warn_if_far(point, "the end omits")
         return self.newest().at(g)
 
-    def warn_of_left_out(self) -> None:
-        """Logs a warning, once, if the last "earliest" lies after events that Kafka still has."""
-        if self._warning:
-            _LOG.warning("totalorder: %s", self._warning)
-        self._warning = ""
+    def added_with_events(self, before: TopicFilter, choice: TopicFilter, at: Position) -> list[str]:
+        """Returns the topics of `choice` that `before` lacks, and that have had an event up to a position."""
+        if choice.pattern is None:
+            if not (added := [name for name in sorted(choice.topics) if not before.selects(name)]):
+                return []
+            choice = TopicFilter(tuple(added))
+        elif choice.pattern == before.pattern:
+            return []
+
+        locator = self._locator(choice)
+        firsts = locator.first_stamps()
+        late = {name for name, (g, n) in firsts.items() if (g <= at.g or n > 1) and not before.selects(name)}
+        if any(locator.log.begins.values()):  # All stamps of a topic may have expired.
+            late.update(name for name in choice.topics - firsts.keys() if has_had_records(self._transport, name))
+        return sorted(late)
 
     def reaches(self, position: Position) -> bool:
         """Returns whether Kafka has all stamps after a position."""
@@ -226,14 +259,14 @@ class Bounds:
                 )
             time.sleep(_RETRY_S)
 
-    def _locator(self) -> StartLocator:
+    def _locator(self, choice: TopicFilter | None = None) -> StartLocator:
         options, self._heard_s = self._options, time.monotonic()
         if not (partitions := self._transport.partitions(self._stamps)):
             raise SettingsError(
                 f"Domain not found: {options.domain!r} has no topic {self._stamps} on this broker",
                 remedy="Check the options domain and kafka.bootstrap.servers",
             )
-        locator = StartLocator(self._transport, options.domain, options.choice, partitions, self._polled)
+        locator = StartLocator(self._transport, options.domain, choice or options.choice, partitions, self._polled)
         if self._idle is not None and self._idle.since_s and locator.log.begins != self._begins:
             self._idle.since_s = 0
         self._begins = locator.log.begins

@@ -1,7 +1,6 @@
 """The source's interface to Spark. It divides the order into micro-batches and tasks, which are ranges of g."""
 
 import importlib.util
-import logging
 import platform
 import sys
 import time
@@ -23,6 +22,7 @@ from totalorder.spark.tables import comment_clause, own_options
 from totalorder.spark.task import read_range, schema_of
 from totalorder.subscriber.position import Position, witnessed
 from totalorder.subscriber.witness import Witness
+from totalorder.text import few
 
 if TYPE_CHECKING or importlib.util.find_spec("pyspark.sql.streaming.datasource"):  # from Spark 4.2
     from pyspark.sql.streaming.datasource import ReadAllAvailable, ReadLimit, ReadMaxRows, SupportsTriggerAvailableNow
@@ -32,7 +32,7 @@ else:
 VERSION = 1
 """The format of the offsets in a query's checkpoint."""
 Offset = dict[str, Any]
-_LOG = logging.getLogger("totalorder.spark")
+_MAX_NAMED = 5
 _PER_TASK = 500_000
 _IDLE_S = 0.05
 """Spark would ask an idle source for its offset a hundred times a second."""
@@ -98,7 +98,6 @@ class BatchReader(_Ranges, DataSourceReader):
             start = None if self._options.start == "earliest" else bounds.locate(self._options.start)
             end = bounds.locate_end(self._options.end)
             ranges = self._split(start or bounds.locate("earliest", end.g), end)
-            bounds.warn_of_left_out()
         return [InputPartition((*each, each is ranges[0], each is ranges[-1])) for each in ranges]
 
     def read(self, partition: InputPartition) -> Iterator[pa.RecordBatch]:
@@ -107,13 +106,12 @@ class BatchReader(_Ranges, DataSourceReader):
         if is_open or (is_earliest and (is_first or not options.fails_on_loss)):
             with closing(Bounds(options)) as bounds:
                 if is_open:
-                    start.check_order(end := bounds.newest())
+                    start.check_order(end := bounds.present())
                 if not is_earliest:
                     bounds.require_stamps()
                     check_reached(start, end)
                 elif is_first if options.fails_on_loss else not bounds.reaches(start):
-                    if (earliest := bounds.locate("earliest", end.g)).g > start.g:
-                        bounds.warn_of_left_out()
+                    earliest = bounds.locate("earliest", end.g)
                     start = start.at(min(max(start.g, earliest.g), end.g))
         try:
             yield from read_range(options, start, end)
@@ -138,7 +136,8 @@ class StreamReader(_Ranges, DataSourceStreamReader, SupportsTriggerAvailableNow)
     _end: Offset | None = None
     """The end of the last batch that this process has seen."""
     _latest: Offset | None = None
-    _warned: Offset | None = None
+    _checked: Offset | None = None
+    """The start of the last batch whose added topics were accepted."""
 
     @cached_property
     def _bounds(self) -> Bounds:
@@ -151,7 +150,7 @@ class StreamReader(_Ranges, DataSourceStreamReader, SupportsTriggerAvailableNow)
         return ReadMaxRows(self._options.max_per_trigger)
 
     def prepareForTriggerAvailableNow(self) -> None:  # noqa: N802
-        self._available = self._bounds.newest()
+        self._available = self._bounds.present()
 
     def latestOffset(self, start: Offset | None = None, limit: "ReadLimit | None" = None) -> Offset:  # noqa: N802
         """Returns the end of the next batch. Spark passes the arguments from version 4.2."""
@@ -167,6 +166,7 @@ class StreamReader(_Ranges, DataSourceStreamReader, SupportsTriggerAvailableNow)
         self._check_history(start)
         if newest.g or newest.log != begin.log:  # Retention may delete all stamps of an idle domain.
             check_reached(begin, newest)
+        self._check_added(start, self._options, begin)
         idle = self._bounds.idle_after(begin, target := (self._available or newest).g)
         end = max(idle.g, target)
         if limit is None or not isinstance(limit, ReadAllAvailable):
@@ -196,6 +196,23 @@ class StreamReader(_Ranges, DataSourceStreamReader, SupportsTriggerAvailableNow)
         if (witness := Witness.parse(offset.get("witness"))) is not None:
             self._bounds.check_history(witnessed(self._position(offset, "end"), witness), "the checkpoint has")
 
+    def _check_added(self, start: Offset, options: SourceOptions, at: Position) -> None:
+        """Refuses topics whose earlier events the query would miss, unless startingOffsets is the checkpoint's end."""
+        if "topics" not in start or start == self._checked:
+            return
+        is_accepted = str(self._options.start) == str(at)
+        late = [] if is_accepted else self._bounds.added_with_events(self._options_of(start).choice, options.choice, at)
+        if late:
+            names = few([*map(repr, late)], _MAX_NAMED)
+            raise SettingsError(
+                f"Added topic has earlier events: the query would never read those of {names}",
+                remedy="To read them in order, use a new checkpointLocation. To start the topic at the checkpoint, set "
+                f"startingOffsets={at}. A batch query with that position as endingOffsets reads its earlier events. "
+                "To continue without the topic before Spark 4.2, delete the file that this start has added to the "
+                "checkpoint's offsets folder",
+            )
+        self._checked = start
+
     def _first(self) -> Position:
         self._bounds.require_stamps()
         return self._bounds.locate(self._options.start)
@@ -216,15 +233,11 @@ class StreamReader(_Ranges, DataSourceStreamReader, SupportsTriggerAvailableNow)
             first = self._position(start, "end")
         else:
             first = self._position(end, "start") if "start" in end else self._first()
-            if "_bounds" in vars(self):
-                self._bounds.warn_of_left_out()
         self._check_history(start)
         if not is_planned_here:  # A replay must have the same rows. If it cannot, a new query starts before them.
             self._check_history(end | {"end": str(first)})
         options = self._options_of(end)
-        if "topics" in start and start != self._warned:
-            self._warned = start
-            _warn_of_added(self._options_of(start), options, first)
+        self._check_added(start, options, first)
         if end.get("start") == str(first):
             first = first.at(end.get("idle", first.g))
         return [InputPartition((options.topics, options.pattern, *each)) for each in self._split(first, last)]
@@ -251,16 +264,3 @@ class StreamReader(_Ranges, DataSourceStreamReader, SupportsTriggerAvailableNow)
     def stop(self) -> None:
         if "_bounds" in vars(self):
             self._bounds.close()
-
-
-def _warn_of_added(before: SourceOptions, after: SourceOptions, at: Position) -> None:
-    selects = before.choice.selects
-    added = [repr(name) for name in after.topics or () if not selects(name)]
-    if after.pattern not in (None, before.pattern):
-        added = [f"any new topics that match {after.pattern!r}"]
-    if added:
-        _LOG.warning(
-            "totalorder: this restart adds %s, whose events through g %d are left out. To get them, run a batch query "
-            "of the added topics with endingOffsets=%s",
-            *(", ".join(added), at.g, at),
-        )

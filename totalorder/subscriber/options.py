@@ -62,6 +62,7 @@ class Options:
     # Only for a Subscriber.
     id: str = ""
     initial: Any = "now"
+    """`of` replaces the constructors' None by the default."""
     group_id: str | None = None
     standby: bool = False
     export: str | None = None
@@ -78,6 +79,8 @@ class Options:
     on_stalled: Callable[[Any], object] | None = None
     is_cursor: bool = False
     """Whether `start` is a position that the consumer keeps itself. A live process may resume there without the job."""
+    awaits_snapshot: bool = False
+    """Whether "earliest" may lie after events that Kafka still has, because the consumer checks its own history."""
     # For tests. `links` replaces the Kafka clients of a federation.
     transport: Transport | None = None
     live_transport: Transport | None = None
@@ -97,7 +100,10 @@ class Options:
         if given.get("kafka_topics") is not None:
             given["kafka_topics"] = frozenset(checked_topics(given["kafka_topics"], "kafka_topics"))
         given["nonce"] = given.get("nonce") or ""
-        options = cls(**given, **arguments.get("settings", {}))
+        given |= arguments.get("settings", {})
+        if "id" in given and given.get("initial") is None:
+            given["initial"] = "now" if given.get("positions") is None else "complete"
+        options = cls(**given)
         if (memory := memory_clients(options)) is not None:
             options = replace(options, memory=memory)
         return options if options.nonce else options.with_new_nonce()
@@ -136,6 +142,14 @@ class Options:
     def first_point(self) -> Any:
         """Where an id starts that has no position: `start`, or else `initial`."""
         return self.initial if self.start == "saved" else self.start
+
+    def needs_history(self, *, has_row: bool) -> bool:
+        """Return whether `first_point` must be checked for events that are missing before it."""
+        point = self.first_point
+        if point == "complete":
+            return self.start == "complete" or not has_row
+        store = self.positions
+        return point == "earliest" and store is not None and not has_row and not store._marks_partial
 
     @property
     def clients(self) -> Clients:

@@ -24,6 +24,7 @@ from totalorder.sites.session.threads import Update
 from totalorder.subscriber.delivery.columns import EventColumns
 from totalorder.subscriber.event import Event
 from totalorder.subscriber.live.events import LiveEvent
+from totalorder.testing.kafka import SimKafka, SimTransport
 
 START_MS = 1_700_000_000_000
 
@@ -47,6 +48,8 @@ class SimSite:
         self.job_ms, self.heartbeat_ms, self.sampled_at = START_MS, 100, 0.0
         """The newest slice time while the site was stamping. Raise `heartbeat_ms` for slices that far apart."""
         self.members, self.positions, self.receipts = [], {}, []
+        self.transport = SimTransport(SimKafka(), random.Random(0), lambda _: None)
+        """An empty Kafka, so that no topic is compacted or derived, or has events when a restart adds it."""
         self.savers = set()
         """The generation and nonce of each process that has ever saved a position here."""
 

@@ -16,6 +16,7 @@ from totalorder.testing.kafka import SimTransport
 if TYPE_CHECKING:
     from sim.simulation import Simulation
 
+_INCOMPLETE = ("History has a gap", "Stamps have expired")
 _QUIET = 3
 """A Reader counts as caught up after this many consecutive empty polls."""
 
@@ -105,7 +106,10 @@ class Follower:
             if life.is_shown or "is after the latest stamp" not in str(error):
                 raise
             return
-        except EventsLost:
+        except EventsLost as error:
+            if life.start == "earliest" and not self._skips and error.what.startswith(_INCOMPLETE):
+                self._skips = True
+                return
             # The simulation retains stamps for a Reader only while it is running.
             assert self._sim.has("trims"), f"{life}: no stamps have expired"
             self._start = "now"

@@ -221,6 +221,7 @@ class Lives:
             id=slot.id,
             domain=sim.domain.name,
             start="now" if process.fresh_start else "saved",
+            initial="now",
             on_lost="skip" if process.skips else "fail",
             lease_s=sim.lease_s,
             start_timeout_s=rng.choice([2, 30, 1e6]) if sim.has("timeouts") and not sim.healing else 1e6,

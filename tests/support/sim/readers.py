@@ -122,8 +122,14 @@ class _ReaderCheck:
         kind = self.rng.choice(["earliest", "position", "time", "now"])
         if kind == "earliest":
             gone = [item.g for item in self.items if self._is_gone(item) and (item.lost_to or item.g > self.first_g)]
+            kept = [
+                item.g for item in self.items if self.first_g < item.g < max(gone, default=0) and item.g not in gone
+            ]
+            if kept:  # only a Reader that skips can cross the gap
+                return "earliest", {kept[0] - 1}, self.skips
+            is_trimmed = any(self.kafka.begin(at) for at in self.kafka.logs if at.topic == self.sim.names.stamps)
             # The extent of the order before the first retained stamps is unknown.
-            return "earliest", {max(gone, default=0)}, True
+            return "earliest", {max(gone, default=0)}, self.skips or not is_trimmed
         if kind == "now":
             return "now", {last_g}, True
         if kind == "time" and batches:

@@ -377,7 +377,7 @@ def test_every_command_names_the_upgrade_and_works_after_it(tmp_path):
         assert json.loads((domain.checkpoint / "domain.json").read_text())["version"] == 3
         report = json.loads(run(domain, *words, "--json").stdout)
         assert (report["converted"], report["tables"]) == (True, list(TABLES))
-        assert len(run(domain, "read", *TOPICS, *shop).stdout.splitlines()) == STAMPED
+        assert len(run(domain, "read", *TOPICS, *shop, "--until", "now").stdout.splitlines()) == STAMPED
         *_, last = map(json.loads, run(domain, "inspect", *shop, "--json", "--last", 1).stdout.splitlines())
         ends = {(topic, partition): offset + 1 for _, topic, _, partition, offset, _ in domain.story["order"]}
         assert last["frontier"] == [[*partition, end] for partition, end in sorted(ends.items())]

@@ -72,7 +72,7 @@ class DomainSubscriptionSource(DomainSource, StandbySource):
             raise
 
     def _check(self, options: Options) -> None:
-        check_start(options.start, "saved", "now", "earliest")
+        check_start(options.start, "saved", "now", "earliest", "complete")
         check_start(options.initial, *INITIAL_WORDS, name="initial")
         check_name(options.id, options.domain)
         check_lease(options.lease_s)
@@ -98,7 +98,7 @@ class DomainSubscriptionSource(DomainSource, StandbySource):
             if self._live is not None:
                 self._live.before_rest(self._tracker.before_rest)
 
-            self.session.start(choice)
+            self._start_session(choice)
             if handled := self.session.group.handled:
                 self.selection = Selection(options.where, handled)
             if skipped := self.session.skipped:
@@ -115,6 +115,9 @@ class DomainSubscriptionSource(DomainSource, StandbySource):
             self._end_turn()
             self._close_sessions(save=False, failure=None)
             raise
+
+    def _start_session(self, choice: TopicFilter) -> None:
+        self.session.start(choice)
 
     def _new_tracker(self) -> SubscriptionTracker:
         return SubscriptionTracker(self.session, self._live, self.options, self._last_returned)

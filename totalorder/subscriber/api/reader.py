@@ -20,7 +20,7 @@ from totalorder.subscriber.start import Start, Until
 class Reader(EventStream[Handed]):
     """Reads events in a domain's total order without subscribing.
 
-        with Reader(["orders", "payments"], domain="shop", start=stored_position, until="now") as reader:
+        with Reader(["orders", "payments"], domain="shop", start=stored_position, until="end") as reader:
             for event in reader:
                 print(event.position, event.topic, event.value)
 
@@ -39,8 +39,9 @@ class Reader(EventStream[Handed]):
       Starting there includes every event published after that time, and may include older events that were stamped
       late. If the job's clock was set back, any of the points where it passed that time may be chosen; use an earlier
       time or a Position. A warning is logged if the job was more than 10 s behind at that time.
-    - "earliest" (`start` only): after the last event that Kafka has deleted from these topics, so that there are no
-      gaps. Finding this point downloads all stamps once.
+    - "earliest" (`start` only): before the oldest event that Kafka has of these topics. If Kafka has deleted a later
+      event, or the stamps of events that it still has, this raises EventsLost unless `on_lost` is "skip". Finding this
+      point downloads all stamps once.
     - "now": after everything that is stamped when reading starts. That can lack a write which Kafka has just
       acknowledged.
     - "end" (`until` only): after every event that Kafka had made visible before the constructor was called, and
@@ -63,7 +64,7 @@ class Reader(EventStream[Handed]):
         where: A content filter (docs/reference/filters.md). Only matching events, and every Lost, are returned.
         on_lost: What to do when Kafka has deleted an event. "fail" raises EventsLost after all earlier events are
             delivered. "skip" delivers a Lost instead; annotate the reader as `Reader[Event | Lost]`. Deleted stamps
-            always raise EventsLost, because the order is unknown without them.
+            after the start always raise EventsLost, because the order is unknown without them.
         stalled_after_s: Log a warning when published events stay unstamped for this many seconds. An idle topic causes
             no warning.
         warn_unseen: Whether to warn about a topic that the domain does not read, or that has no event between `start`
@@ -81,7 +82,7 @@ class Reader(EventStream[Handed]):
         BrokerUnavailable: No broker is reachable, or the records needed to find the start do not arrive within
             `outage_timeout_s`.
         SettingsError: An argument is invalid, such as a position from another domain or incarnation.
-        EventsLost: The stamps do not reach back to `start`.
+        EventsLost: The stamps do not reach back to `start`, or "earliest" would leave out events that Kafka has.
         Defect: An internal invariant of totalorder failed.
         Error: The domain does not exist.
     """

@@ -58,8 +58,8 @@ class Subscriber(Hostable[Handed]):
 
     The constructor returns once the sequencer has granted the subscription. A new process resumes after the last
     acknowledged event. Events that a previous process may have delivered without acknowledging them are delivered
-    again, tagged "redelivered". If the constructor fails, it withdraws its request: a new id starts with the events
-    that are new at its next attempt, and an existing id keeps its position.
+    again, tagged "redelivered". If the constructor fails, it withdraws its request: a new id starts afresh at its next
+    attempt, and an existing id keeps its position and its topics.
 
     Use a Subscriber from one thread; others may use only `stop`, `sync` and `caught_up`. After an error it cannot be
     used again unless the method says otherwise. Create a new one, which resumes after the last acknowledged event.
@@ -82,11 +82,14 @@ class Subscriber(Hostable[Handed]):
             for Kafka. With `positions`, your transaction commits before the stamp arrives. Not available with
             `min_subscriptions = 2`.
         initial: Where an id starts that has no saved position, like Kafka's `auto.offset.reset`: "now", "complete",
-            "earliest", a position, a Published or a datetime. "complete" starts at the first event that the topics ever
-            had in the domain, and raises EventsLost if Kafka has deleted events or their stamps. "earliest" starts
-            after those instead. "stored:ID" continues from a dump of replica ID's database: this id takes over that
-            id's position in `positions`. It has no effect once a process of the id has started, even after
-            `unsubscribe`, or if `start` is not "saved". It is therefore safe to keep in a service, also with `standby`.
+            "earliest", a position, a Published or a datetime. The default is "complete" with `positions`, and
+            otherwise "now". "complete" starts at the first event that the topics ever had in the domain. It raises
+            EventsLost if Kafka has deleted events or their stamps, and SettingsError for a compacted topic. "earliest"
+            starts at the oldest event that Kafka has (see Reader). With `positions`, it too refuses a history that
+            retention has shortened, unless `on_lost` is "skip". "stored:ID" continues from a dump of replica ID's
+            database: this id takes over that id's position in `positions`. A later process resumes from the saved
+            position, so `initial` is safe to keep in a service, also with `standby`. If that process adds a topic which
+            has events, it is refused, unless `initial` is "now". `initial` has no effect if `start` is not "saved".
         positions: A position store (SqlitePositions, SqlAlchemyPositions, DjangoPositions or KafkaPositions). `run` or
             `ack` then writes the position in the application's transaction, so each event takes effect exactly once,
             even across crashes. A new process resumes from the store. The position in Kafka follows it every two
@@ -112,7 +115,7 @@ class Subscriber(Hostable[Handed]):
             may lie before the id first subscribed. Events from before the subscription are delivered after all stamps
             since that point have been read; the lease is not renewed during that read. Later processes should use
             "saved" or a position stored since. If a process is killed while it applies such a start, the next one
-            starts the same way. "new" is an alias of "now".
+            starts the same way. "complete" is as for `initial`, and "new" is an alias of "now".
         on_lost: What to do when Kafka has deleted data that is still needed. "fail" raises EventsLost: for an event,
             after all earlier events are delivered; for stamps, immediately. "skip" delivers a Lost instead, which you
             acknowledge like an event; annotate the subscriber as `Subscriber[Event | Lost]`. If stamps were deleted,
@@ -213,12 +216,12 @@ class Subscriber(Hostable[Handed]):
         domain: str = "",
         bootstrap_servers: str = "localhost:9092",
         live: bool = False,
-        initial: Initial = "now",
+        initial: Initial | None = None,
         positions: PositionStore | None = None,
         group_id: str | None = None,
         pattern: str | None = None,
         where: str | None = None,
-        start: Start | Literal["saved", "new"] = "saved",
+        start: Start | Literal["saved", "new", "complete"] = "saved",
         on_lost: Literal["fail", "skip"] = "fail",
         deserializer: Callable[[Event], Any] | None = None,
         standby: bool = False,
@@ -431,8 +434,8 @@ class Subscriber(Hostable[Handed]):
                 `resume` on this Subscriber. With `positions`, each event still takes effect exactly once.
             keys: A function that returns the hashable keys which an event touches, such as `[source, target]`, or None
                 to run the event alone. It is called before earlier events are handled, so it must depend only on the
-                event. If it raises, the error is logged and the event runs alone. By default the key is `event.key`,
-                and an event without one runs alone. So do a Lost and the callbacks.
+                event. If it raises, the error is logged and the event runs alone. A Lost and the callbacks run alone
+                too. Without `keys`, so does an event without a Kafka key, and one with a key is refused.
             batch_size: With `positions`, how many waiting events may share a transaction, up to 10,000. None gives each
                 event its own. `run` never waits to fill a batch, and ends one after 0.25 s or 4 MiB of events. The
                 result does not depend on where batches end, but a handler may run again after another event of its
@@ -441,8 +444,8 @@ class Subscriber(Hostable[Handed]):
         Raises:
             HandlerFailed: The handler failed, no retries are left, and the event cannot be parked.
             SettingsError: The `park` topic is unsuitable, the handler does not take or has ended its transaction,
-                `keys` returned a bare string or an unhashable key, `concurrency` is used with KafkaPositions, or
-                `batch_size` is used without `positions`.
+                `keys` is missing or returned a bare string or an unhashable key, `concurrency` is used with
+                KafkaPositions, or `batch_size` is used without `positions`.
             StoreUnavailable: With `positions`, the database is unavailable or conflicts, and no retries are left.
         """
         host = BlockingHost(self)

@@ -88,7 +88,7 @@ class DomainFetcher:
     """Reads a domain's stamps and events as a machine directs. Other code may read from the same Transport.
 
     The events of a Kafka topic that `reads` refuses are never fetched, so the machine reports the first as missing.
-    For `repair_wait_s`, see DamagedPartitions.
+    For `repair_wait_s`, see DamagedPartitions, and for `needs_all`, RemovedRecords.
     """
 
     def __init__(
@@ -100,6 +100,7 @@ class DomainFetcher:
         *,
         clock: Callable[[], float] = time.monotonic,
         repair_wait_s: float = 0.0,
+        needs_all: bool = False,
     ) -> None:
         self.event_partitions: dict[Source, bool] = {}
         """The event partitions being read, and whether the machine has paused each."""
@@ -130,7 +131,7 @@ class DomainFetcher:
         self._holding = self._awaits_grants = False
         self._damaged = DamagedPartitions(clock, repair_wait_s)
         self._catch_up = GrantsCatchUp(transport, Partition(self._names.grants, 0), clock)
-        self._removed = RemovedRecords(transport, self.position)
+        self._removed = RemovedRecords(transport, self.position, needs_all=needs_all)
         self._events: Transport | SharedReader = transport
         """Reads the event partitions."""
 

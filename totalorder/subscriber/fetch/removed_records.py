@@ -18,7 +18,9 @@ class RemovedRecords:
     a gap counts as compaction only if the topic's policy allows that.
     """
 
-    def __init__(self, transport: Transport, position: Callable[[Partition], int]) -> None:
+    def __init__(self, transport: Transport, position: Callable[[Partition], int], *, needs_all: bool = False) -> None:
+        self._needs_all = needs_all
+        """Whether the consumer needs every event. Its start has refused the topics that it saw to be compacted."""
         self._transport = transport
         self._position = position
         self._compacted: set[KafkaTopic] = set()
@@ -32,13 +34,20 @@ class RemovedRecords:
         return end if end > missing.offset and self._exists(missing.source) else None
 
     def is_compacted(self, source: Source) -> bool:
-        """Return whether compaction explains the gaps in a partition. It does if ACLs hide the topic's policy."""
+        """Return whether compaction explains the gaps in a partition. A policy that ACLs hide usually does."""
         if source.kafka_topic in self._compacted:
             return True
         if not self._exists(source):
             return False
 
         policy = self._transport.cleanup(source.topic)
+        if policy is None and self._needs_all:
+            _LOG.warning(
+                "records were removed from within Kafka topic %r, whose cleanup.policy ACLs hide. They count as lost. "
+                'If the topic is compacted, and only the last value of each key matters, pass initial="earliest"',
+                source.topic,
+            )
+            return False
         if policy is None:
             _LOG.warning(
                 "records were removed from within Kafka topic %r, whose cleanup.policy ACLs hide: skipping them as "

@@ -29,10 +29,12 @@ from totalorder.subscriber.reading.search import Search, StampsProbe
 from totalorder.subscriber.reading.stamps import UNKNOWN, CompleteBatch
 from totalorder.subscriber.reading.topic_filter import ALL_TOPICS, TopicFilter
 from totalorder.subscriber.start import Published, ms_of
+from totalorder.text import few
 
 T = TypeVar("T")
 _LOG = logging.getLogger("totalorder.subscriber")
 _NEVER = 2**63 - 1
+_MAX_NAMED = 5
 _MAX_WALKS = 5
 """The maximum number of scans for the earliest position while retention keeps deleting stamps."""
 _MAX_STALE = 8
@@ -53,8 +55,8 @@ class Earliest:
 
     def __str__(self) -> str:
         return (
-            f'"earliest" leaves out {self.left_out} events that Kafka still has: it starts after a deleted event, at g '
-            f"{self.g}, so that the order has no gap"
+            f'"earliest" would leave out {self.left_out} events that Kafka still has: it has deleted a later one, at g '
+            f"{self.g}, so the order has a gap there"
         )
 
 
@@ -98,10 +100,7 @@ class StartLocator:
         if start == "earliest":
             found = self.earliest(answers, None)
             if found.left_out:
-                log = self._transport.topic_id(DomainTopics(domain=self._domain).stamps)
-                oldest = Position(self._domain, log, found.oldest_g)
-                remedy = f'start=parse_position("{oldest}") and on_lost="skip" (--start {oldest} --on-lost skip)'
-                _LOG.warning("%s. To get them too, use %s", found, remedy)
+                _LOG.warning("the start is after the last deleted event, and so after %d that remain", found.left_out)
             return found.marks, found.g
         if isinstance(start, datetime):
             self._warn_if_far(start)
@@ -115,6 +114,76 @@ class StartLocator:
             if batch := self._oldest_batch_with(after + 1, answers):
                 return self.marks_after(batch - 1), after
             raise
+
+    def find_oldest(self, answers: Sequence[Answer], *, skips: bool) -> tuple[Mapping[int, StampsMark], int]:
+        """Like `find` for "earliest", but raises EventsLost rather than start after an event that Kafka still has.
+
+        With `skips`, deleted events may follow the result instead, and events without stamps cause a warning.
+        """
+        if expired := self.describe_expired():
+            if not skips:
+                remedy = 'To start at the oldest remaining stamp, pass on_lost="skip" (--on-lost skip)'
+                raise EventsLost(expired, remedy=remedy)
+            _LOG.warning("%s. They are left out", expired)
+
+        found = self.earliest(answers, None)
+        if found.left_out and not skips:
+            log = self._transport.topic_id(DomainTopics(domain=self._domain).stamps)
+            raise EventsLost(
+                f"History has a gap: {found}",
+                remedy='To get them, with a Lost for each deleted event, pass on_lost="skip" (--on-lost skip). To '
+                f"begin after the gap, start at the position {Position(self._domain, log, found.g)}",
+            )
+        return found.marks, found.oldest_g if found.left_out else found.g
+
+    def describe_expired(self) -> str:
+        """Describe the records of the chosen Kafka topics that have outlived their stamps. Empty if there are none."""
+        if not any(self.log.begins.values()):
+            return ""
+        transport = self._transport
+        named = [
+            Partition(name, at) for name in sorted(self._choice.topics) for at in range(transport.partitions(name))
+        ]
+        begins = transport.beginning_offsets(named)
+        filled = {at for at, end in transport.end_offsets(named).items() if end > begins[at]}
+
+        firsts, oldest_ms = self._from_first(lambda marks, _: self._first_stamped(marks, filled))
+        starts = dict[Source, int]()
+        self._fetch_starts(firsts, starts)
+        names = {source.topic for source, offset in firsts.items() if offset > starts[source]}
+
+        # A partition without stamps may also wait for its first one.
+        unstamped = filled - {Partition(source.topic, source.partition) for source in firsts}
+        recent = transport.offsets_at(unstamped, oldest_ms) if unstamped and oldest_ms is not None else {}
+        names.update(at.topic for at in unstamped if recent.get(at) != begins[at])
+
+        listed = few([*map(repr, sorted(names))], _MAX_NAMED)
+        return f"Stamps have expired: Kafka still has older records of {listed}, which have no order" if names else ""
+
+    def _first_stamped(
+        self, marks: Mapping[int, StampsMark], filled: set[Partition]
+    ) -> tuple[dict[Source, int], int | None]:
+        """Return the first stamped offsets of the chosen Kafka topics, and the time of the oldest batch, if any.
+
+        Without a pattern, it stops once it has seen the `filled` partitions.
+        """
+        firsts = dict[Source, int]()
+        unseen = set(filled)
+
+        def note(value: bytes | None) -> bool:
+            for source, offset in first_offsets(value, self._choice.selects)[0].items():
+                if self._choice.selects(source.topic):
+                    firsts[source] = min(offset, firsts.get(source, offset))
+                    unseen.discard(Partition(source.topic, source.partition))
+            return False
+
+        oldest_ms = None
+        for whole in self.log.walk(marks, self._choice, partitions=self.partitions, after=0, needs=note):
+            oldest_ms = oldest_ms or whole.time_ms
+            if not unseen and self._choice.pattern is None:
+                break
+        self.log.stop()
+        return firsts, oldest_ms
 
     def stamped_from(self, time: datetime) -> tuple[Mapping[int, StampsMark], int]:
         """Like `find`, for the first batch that was stamped at or after a time. It logs no warning."""
@@ -189,6 +258,24 @@ class StartLocator:
         def scan(marks: Mapping[int, StampsMark], _: int) -> int | None:
             batches = self.log.walk(marks, self._choice, partitions=self.partitions, after=0)
             return next((int(whole.rows.n[0]) for whole in batches if len(whole.rows)), None)
+
+        try:
+            return self._from_first(scan)
+        finally:
+            self.log.stop()
+
+    def first_stamps(self) -> dict[str, tuple[int, int]]:
+        """Return the g and the topic sequence number in the oldest remaining stamp of each chosen topic."""
+
+        def scan(marks: Mapping[int, StampsMark], _: int) -> dict[str, tuple[int, int]]:
+            found: dict[str, tuple[int, int]] = {}
+            for whole in self.log.walk(marks, self._choice, partitions=self.partitions, after=0):
+                rows = whole.rows
+                for topic, at in groups(rows.topic) if len(rows) else ():
+                    found.setdefault(self.log.names[topic], (int(rows.g[at][0]), int(rows.n[at][0])))
+                if self._choice.pattern is None and found.keys() >= self._choice.topics:
+                    break
+            return found
 
         try:
             return self._from_first(scan)

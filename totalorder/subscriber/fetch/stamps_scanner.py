@@ -78,6 +78,8 @@ class StampsScanner:
         """The partitions to search."""
         self.restarts: Mapping[int, int] = {}
         """`Batches.restarts` of the last scan."""
+        self.names: Mapping[int, str] = {}
+        """The names of the topics that the last scan has seen, by id."""
         self.control_g = 0
         """The g of the last response that the scanned batches announce."""
         self.witnesses: dict[int, Witness] = {}
@@ -296,6 +298,7 @@ class StampsScanner:
             max_waiting=_MAX_WAITING,
         )
         self.restarts = batches.restarts
+        self.names = batches.names
 
         reading: dict[int, StampsAssembler] = {}
         self._carry_out(effects, reading, assembler)

@@ -22,7 +22,7 @@ _MAX_NAMED = 5
 
 
 def check_dump(store: PositionStore, holder: Holder, point: object, log: str | None) -> bool:
-    """Take over the row that `point` names. If it is only a word, warn of other ids' rows.
+    """Take over the row that `point` names. If it is only a word, refuse a store with other ids' rows.
 
     Call it if the id has no row. `point` is the `start` or `initial` that applies. `log` is the Kafka id of a domain's
     stamps topic, or None for a federation.
@@ -31,7 +31,7 @@ def check_dump(store: PositionStore, holder: Holder, point: object, log: str | N
         Whether the id has a row now.
 
     Raises:
-        StateError: The store has no such row.
+        StateError: The store has no such row, or may be a dump that `point` does not name.
     """
     if not isinstance(point, str):
         return False
@@ -45,20 +45,11 @@ def check_dump(store: PositionStore, holder: Holder, point: object, log: str | N
         ids = sorted(name for name, place in rows if log is None or f"/{log}/" in place)
         if holder.id in ids:
             return True  # another process of the id has just started
-        if source is None:
-            _warn_of_others(store, holder, ids)
-        elif source not in ids or not _rename(execute, holder, source, has_marks=has_marks):
+        if source is None and ids and not store.adopt:
+            raise _used_by_others(store, holder, ids)
+        if source is not None and (source not in ids or not _rename(execute, holder, source, has_marks=has_marks)):
             raise _not_found(store, source, ids)
     return source is not None
-
-
-def has_positions(store: PositionStore) -> bool:
-    """Return whether a database has the position of any id, in any order."""
-    with store._wrapping_errors("be read", _NOT_READ):
-        if not store._has_table("totalorder_positions"):
-            return False
-        with store._own(waits=True) as execute:
-            return bool(execute("SELECT domain FROM totalorder_positions", {})[1])
 
 
 def _rename(execute: Execute, holder: Holder, source: str, *, has_marks: bool) -> bool:
@@ -74,13 +65,13 @@ def _rename(execute: Execute, holder: Holder, source: str, *, has_marks: bool) -
     return True
 
 
-def _warn_of_others(store: PositionStore, holder: Holder, ids: list[str]) -> None:
-    if ids:
-        LOG.warning(
-            "%s has no position of subscriber %r, but has that of %s. If it is a dump of another replica, this start "
-            'repeats or skips events. Then restore the dump again, and use a new id with initial="%s%s"',
-            *(store, holder.id, few([*map(repr, ids)], _MAX_NAMED), STORED, ids[0]),
-        )
+def _used_by_others(store: PositionStore, holder: Holder, ids: list[str]) -> StateError:
+    return StateError(
+        f"Database may be a dump: {store} has no position of subscriber {holder.id!r}, but has that of "
+        f"{few([*map(repr, ids)], _MAX_NAMED)}. In a dump, this start would repeat or skip events",
+        remedy=f'To continue a dump, pass its id, as in initial="{STORED}{ids[0]}". If this subscriber has tables of '
+        "its own in a shared database, pass adopt=True to the store for its first start",
+    )
 
 
 def _not_found(store: PositionStore, source: str, ids: list[str]) -> StateError:

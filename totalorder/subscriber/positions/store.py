@@ -29,6 +29,7 @@ from totalorder.subscriber.position import Position
 from totalorder.subscriber.positions.blockers import idle_blockers, row_owners
 from totalorder.subscriber.positions.continuity import Continuity
 from totalorder.subscriber.positions.failures import Cause, cause_of
+from totalorder.subscriber.redaction import message_of
 from totalorder.subscriber.refusals import combination_error
 from totalorder.subscriber.witness import WITNESS_FORM, Witness
 
@@ -131,10 +132,13 @@ class PositionStore(ABC):
     Every method raises StoreUnavailable, with the database's message, if the database fails.
 
     Attributes:
-        adopt: Whether an id that has no row, because it had no store before, resumes from its position in Kafka.
+        adopt: Whether an id may start although it has no row. If it had no store before, it resumes from its position
+            in Kafka. If it is new, it may share the database with other ids. Set it for one start only.
     """
 
     adopt: bool
+    _marks_partial = False
+    """Whether the store's owner records that a history is partial, so that "earliest" need not be complete."""
     _failures: tuple[type[Exception], ...]
     """The exception types of the database driver."""
     _is_postgresql = False
@@ -151,6 +155,9 @@ class PositionStore(ABC):
 
     def _renew_connections(self) -> None:  # noqa: B027
         """Use new connections for all later transactions. Safe in any thread."""
+
+    def _release_thread(self) -> None:  # noqa: B027
+        """Close the connections that belong to the current thread, which will run no more handlers."""
 
     def _is_lost(self, connection: Any) -> bool:  # noqa: ARG002
         """Return whether a handler's connection is known to be broken."""
@@ -263,7 +270,8 @@ class PositionStore(ABC):
         """Return the error to raise for a driver's, with that as its cause."""
         message = str(getattr(error, "orig", error))  # SQLAlchemy adds the statement, which names the table too
         is_other = _TABLE in message and any(absent in message for absent in _ABSENT)
-        wrapped = StoreUnavailable(f"{self} cannot {doing}: {error}", remedy=_OTHER if is_other else remedy)
+        what = f"{self} cannot {doing}: {message_of(error)}"
+        wrapped = StoreUnavailable(what, remedy=_OTHER if is_other else remedy)
         wrapped.__cause__ = error
         return wrapped
 
@@ -461,6 +469,7 @@ class StoreConnections:
         self.max_transactions = store._max_transactions
         self.reserved_in_loop = store._reserved_in_loop
         self.reconnect = store._renew_connections
+        self.release_thread = store._release_thread
         self.is_lost = store._is_lost
         self.keep = store._keep
         self.is_postgresql = store._is_postgresql

@@ -193,13 +193,7 @@ class StoreSync:
 
         if row is None:
             if delivered_g and not store.adopt:
-                raise StateError(
-                    f"{MISSING}: {store} has no position for {who}, which may have received events up to g "
-                    f"{delivered_g}",
-                    remedy="Check whether the database was replaced or restored from a backup. To rebuild it, restore "
-                    f'a dump of another replica, and use a new id with initial="stored:ITS_ID". {_START_NOW}. If the '
-                    f"id had no store before, adopt=True resumes after its acknowledged position, {kafka}",
-                )
+                raise self._missing(kafka, delivered_g)
             return None
 
         stored = self.resolved.get(row.position) or parse_position(row.position)
@@ -225,13 +219,40 @@ class StoreSync:
                 remedy="Create a new Subscriber; nothing is lost",
             )
         if position < kafka:
-            raise StateError(
-                f"Stored position is out of date: {store} has {who} at {position}, but Kafka has {kafka}. The database "
-                "may have been restored from a backup. Events in between will not be redelivered",
-                remedy=f"Read the missing events with a Reader, from {position} through {kafka}, and call repair() in "
-                f"each transaction to advance the position. Then restart. {_START_NOW}",
-            )
+            raise self._out_of_date(position, kafka)
         return position
+
+    def check_resumable(self, kafka: Position, delivered_g: int) -> None:
+        """Raise the StateError that `begin` would raise for a row that is missing or old, but claim nothing.
+
+        Read `kafka` and `delivered_g` before the call. A running process writes its row first, so it causes no error.
+        """
+        row = self._store._peek(self._process)
+        if row is None:
+            if delivered_g and not self._store.adopt:
+                raise self._missing(kafka, delivered_g)
+            return
+
+        position = parse_position(row.position)
+        if isinstance(position, Position) and position.log == kafka.log and position < kafka:
+            raise self._out_of_date(position, kafka)
+
+    def _missing(self, kafka: Position, delivered_g: int) -> StateError:
+        return StateError(
+            f"{MISSING}: {self._store} has no position for subscriber {self._id!r}, which may have received events up "
+            f"to g {delivered_g}",
+            remedy="Check whether the database was replaced or restored from a backup. To rebuild it, restore a dump "
+            f'of another replica, and use a new id with initial="stored:ITS_ID". {_START_NOW}. If the id had no store '
+            f"before, adopt=True resumes after its acknowledged position, {kafka}",
+        )
+
+    def _out_of_date(self, position: Position, kafka: Position) -> StateError:
+        return StateError(
+            f"Stored position is out of date: {self._store} has subscriber {self._id!r} at {position}, but Kafka has "
+            f"{kafka}. The database may have been restored from a backup. Events in between will not be redelivered",
+            remedy=f"Read the missing events with a Reader, from {position} through {kafka}, and call repair() in "
+            f"each transaction to advance the position. Then restart. {_START_NOW}",
+        )
 
     def write(self, connection: Any, sequence: int, position: AnyPosition) -> None:
         """Acknowledge a delivery and all earlier ones inside the application's transaction."""

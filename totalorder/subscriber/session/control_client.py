@@ -250,6 +250,13 @@ class ControlClient:
         with suppress(BrokerUnavailable):  # best effort: otherwise the lease will expire
             self._send(request, timeout_s)
 
+    def replace_request(self, make: Callable[[int], Request], timeout_s: float) -> None:
+        """Follow the request of an exiting process with another one, unless it has failed or was superseded."""
+        if self._pending is None or isinstance(self._outcome, Rejection) or self.latest > self._pending[0]:
+            return
+        with suppress(BrokerUnavailable):
+            self._send(make(self._pending[0] + 1), timeout_s)
+
     def renew(self, generation: int, timeout_s: float | None) -> int:
         """Send a lease renewal without waiting for the response. Returns its offset in the control topic."""
         request = Renew(id=self._id, generation=generation, nonce=self._nonce)

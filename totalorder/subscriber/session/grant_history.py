@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 
 from totalorder.sequencer.wire.control import Answer, Ended, Grant, Link, Retired, Skipped
+from totalorder.sequencer.wire.position import SavedPosition
 
 
 class GrantHistory:
@@ -39,6 +40,8 @@ class GrantHistory:
                 topics = answer.topics
             elif answer.reason == "unsubscribed":
                 topics = ()
+            else:  # compaction may have left only the expiry of a grant
+                topics = topics or tuple(sorted(answer.clock))
         return topics
 
     def holder(self) -> Grant | None:
@@ -59,6 +62,39 @@ class GrantHistory:
             elif isinstance(answer, Grant):
                 first = first or answer
         return first if first is not None and first.nonce != self._nonce else None
+
+    def forget_withdrawn(self, saved: SavedPosition | None) -> None:
+        """Forget the grants of failed starts that have restored the id's topics, so that the old set continues.
+
+        Such a process has saved nothing, and so has delivered nothing. The machine bridges the missing grants as it
+        does after their compaction, which needs min_subscriptions = 1.
+        """
+        sets: dict[str, set[frozenset[str]]] = {}
+        for link in self._own():
+            is_unused = saved is None or (link.generation > saved.generation and link.nonce != saved.nonce)
+            if isinstance(link, Grant) and is_unused and link.min_subscriptions == 1:
+                sets.setdefault(link.nonce, set()).add(frozenset(link.topics))
+
+        withdrawn = {(self._id, nonce) for nonce, requested in sets.items() if len(requested) > 1}
+        self.answers[:] = [
+            one for one in self.answers if not isinstance(one, Grant) or (one.id, one.nonce) not in withdrawn
+        ]
+
+    def unbroken(self, saved: SavedPosition) -> set[str]:
+        """Return the topics of the id's last grant in which it has missed nothing, or none if it has unsubscribed.
+
+        A topic that a process has added counts if it had no event yet, or if that process went on to run.
+        """
+        position = saved.position
+        last_g = position.pending[-1].g if position.pending else position.switched_g
+        topics = set(position.topics.values())
+        for link in (*position.pending, *(link for link in self._own() if link.g > last_g)):
+            if isinstance(link, Grant):
+                is_used = link.g <= last_g or link.nonce == saved.nonce
+                topics = {name for name in link.topics if is_used or name in topics or not link.clock[name]}
+            elif link.reason == "unsubscribed":
+                topics = set()
+        return topics
 
     def without_former(self, grant: Grant) -> list[Answer]:
         """Return all responses except the id's subscription changes before `grant`."""

@@ -108,9 +108,12 @@ class ReaderSession(StampedSession[ReaderMachine]):
         locator = StartLocator(self._transport, options.domain, choice, partitions, self._meanwhile)
         log = locator.log
         self._read_grants()
-        marks, after = (
-            locator.stamped_from(start) if isinstance(start, datetime) else locator.find(start, self._answers)
-        )
+        if start == "earliest":
+            marks, after = locator.find_oldest(self._answers, skips=options.on_lost == "skip")
+        elif isinstance(start, datetime):
+            marks, after = locator.stamped_from(start)
+        else:
+            marks, after = locator.find(start, self._answers)
         if isinstance(start, Position):
             self._check_there(start, log)
 

@@ -129,11 +129,12 @@ class Session(StampedSession[DeliveryMachine]):
         Raises SequencerUnavailable after `start_timeout_s`, Rejected if the sequencer rejects the request, and Fenced
         if another process takes over in the meantime.
         """
-        assert self._takeover is not None
-        self._origin, self._positions = self._takeover.prepare()
+        takeover = self._takeover
+        assert takeover is not None
+        self._origin, self._positions = takeover.prepare()
 
         try:
-            self._adopt(self._takeover.take_over(choice, self._tails))
+            self._adopt(takeover.take_over(choice, self._tails))
             self.observer.started()
             while not self._reservations.still_holds() or self._fetcher.has_gap:
                 self._await(Wait(kind="log", topic=self._names.grants))
@@ -145,7 +146,7 @@ class Session(StampedSession[DeliveryMachine]):
                 self.observer.replay(self.early.done)
                 self._committer.inherited = None
         except (Exception, KeyboardInterrupt, SystemExit):
-            self.subscription.withdraw()
+            takeover.withdraw()
             raise
 
         self.subscription.started()

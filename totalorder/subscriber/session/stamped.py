@@ -59,7 +59,13 @@ class StampedSession(FetchListener, Generic[M]):
         repair_wait_s = options.outage_timeout_s if options.on_lost == "skip" else 0.0
 
         self._fetcher = DomainFetcher(
-            transport, options.domain, self, options.reads, clock=options.clock, repair_wait_s=repair_wait_s
+            transport,
+            options.domain,
+            self,
+            options.reads,
+            clock=options.clock,
+            repair_wait_s=repair_wait_s,
+            needs_all=options.first_point == "complete",
         )
         self._unread = UnstampedPartitions(transport)
         self.ready = ReadyQueue(skips_lost=options.on_lost == "skip", loss_remedy=loss_remedy)

@@ -1,7 +1,9 @@
 """Starts a process: sends its first request and builds a machine that resumes where previous processes stopped."""
 
 import math
+from collections.abc import Collection
 from contextlib import AbstractContextManager, closing, nullcontext
+from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
@@ -12,12 +14,12 @@ from totalorder.sequencer.wire.names import DomainTopics, is_live_nonce
 from totalorder.sequencer.wire.position import AcknowledgedProgress, SavedPosition, before_subscription
 from totalorder.subscriber.delivery.machine import DeliveryMachine
 from totalorder.subscriber.delivery.topic_set_change import if_all_match
+from totalorder.subscriber.event import position_of
 from totalorder.subscriber.fetch.tails import LogTails
 from totalorder.subscriber.live_position import AnyPosition, LivePosition, compare, parse_position
 from totalorder.subscriber.options import Options
 from totalorder.subscriber.position import Position, witnessed
 from totalorder.subscriber.positions.committer import PositionCommitter, PreviousProgress
-from totalorder.subscriber.positions.dumps import has_positions
 from totalorder.subscriber.positions.kafka_log import KafkaPositionLog
 from totalorder.subscriber.positions.store_sync import StoreSync, without_store
 from totalorder.subscriber.reading.topic_filter import TopicFilter
@@ -27,13 +29,15 @@ from totalorder.subscriber.session.deadline import WARN_S, RequestDeadline
 from totalorder.subscriber.session.grant_history import GrantHistory
 from totalorder.subscriber.session.inheritance import InheritanceCheck
 from totalorder.subscriber.session.resume.completeness import (
-    incomplete,
+    check_complete,
+    check_no_late_topics,
+    check_not_compacted,
+    has_events,
     missing_before,
-    missing_in_export,
-    warn_of_incomplete,
 )
 from totalorder.subscriber.session.resume.early_start import EarlyStart, Resumption, check_options
 from totalorder.subscriber.session.resume.group_start import GroupStart, adopt, check_domain, follow
+from totalorder.subscriber.session.resume.ordered_history import missing_in_export
 from totalorder.subscriber.session.resume.prediction import JobResponded, NeedsJob
 from totalorder.subscriber.session.resume.start_plan import Basis, StartFacts, StartPlan, plan_start
 from totalorder.subscriber.session.resume.start_points import StartPoints
@@ -121,6 +125,10 @@ class Takeover:
         self._early = EarlyStart(transport, options, subscription, waiting, self._history, stored)
         self._points = StartPoints(transport, options, waiting, self._history)
 
+        self._former: tuple[str, ...] = ()
+        """The id's topics before this process. It has none if it is new, or has unsubscribed."""
+        self._former_lease_s = options.lease_s
+        self._changes_topics = False
         self._position_records: dict[bytes, Record] = {}
         """The newest record of each of the id's keys."""
         self._ends: dict[int, int] = {}
@@ -171,16 +179,23 @@ class Takeover:
 
     def take_over(self, choice: TopicFilter, tails: LogTails | None) -> StartupState:
         """Subscribe to the chosen topics and find where previous processes stopped."""
-        held = self._history.held() if self._options.start == "saved" else ()
+        self._former = self._history.held()
+        if (holder := self._history.holder()) is not None:
+            self._former_lease_s = holder.lease_s
+        held = self._former if self._options.start == "saved" else ()
         topics = self._subscription.selector.chosen(choice, held)
         with _handover(self._options) as group:
-            # 1. Wait for the group's consumers. Until the request, this process has changed nothing.
+            # 1. Refuse what can be refused without a grant, and wait for the group's consumers. Until the request, this
+            # process has changed nothing, and a running one continues.
+            self._check_resumable(choice, topics)
             if group is not None:
                 group.await_free(topics)
                 self._waiting.restart()
 
             # 2. Request the id, and read what previous processes have left.
+            self._changes_topics = bool(self._former) and set(self._former) != set(topics)
             claim = self._claim(choice, topics, tails)
+            self._history.forget_withdrawn(claim.saved)
             self._transport.stop(self._positions.partition)
             if group is not None:
                 check_domain(claim.grant)
@@ -196,6 +211,10 @@ class Takeover:
                 start = self._with_row(start, claim)
             if plan.basis is Basis.SAVED:
                 start = self._with_unstamped(start, claim, choice)
+                assert claim.saved is not None
+                assert start.position is not None
+                added = self._added(replace(claim.saved, position=start.position), topics)
+                check_no_late_topics(self._options.id, added)
             if plan.basis is not Basis.GROUP:
                 is_restored = partial(self._is_restored, plan, claim)
                 chosen = start.position if start.is_chosen else None
@@ -204,6 +223,56 @@ class Takeover:
         # 5. Build the machine.
         self._waiting.restart()
         return self._state(start, claim, plan)
+
+    def withdraw(self) -> None:
+        """Undo the request of a start that has failed: end a new subscription, or restore the topics of an old one."""
+        self._subscription.withdraw()
+        if self._changes_topics and self._positions.last is None:
+            self._subscription.restore(self._former, self._former_lease_s, self._ends)
+
+    # --- checks of a restart ------------------------------------------------------------------------------------------
+
+    def _check_resumable(self, choice: TopicFilter, topics: tuple[str, ...]) -> None:
+        """Refuse a restart that would be refused after its grant. Those checks remain, for what changes meanwhile."""
+        options = self._options
+        if options.start != "saved":
+            return
+        self._waiting.read_through(self._positions.partition)
+        records = self._inheritance.without_lost(list(self._position_records.values()), self._positions)
+        try:
+            saved, reserved_g = self._positions.newest(records)
+        except WireError:
+            return  # a running process may replace the record before the grant
+        if saved is None:
+            return
+
+        if self._stored is None and saved.stored:
+            raise without_store(options.id)
+        if self._stored is not None and not saved.anew and saved.position.min_subscriptions == 1:
+            self._stored.check_resumable(self._origin.at(saved.position.g), reserved_g)
+
+        if choice.pattern is not None and not saved.position.patterns:
+            return  # the pattern may still get its new topics from their first events
+        self._history.forget_withdrawn(saved)
+        is_late = partial(
+            has_events,
+            self._transport,
+            options.domain,
+            topic_by=saved.position.topic_by,
+            others=self._waiting.meanwhile,
+        )
+        check_no_late_topics(options.id, list(filter(is_late, self._added(saved, topics))))
+        self._waiting.restart()
+
+    def _added(self, saved: SavedPosition, topics: Collection[str]) -> list[str]:
+        """Return the topics whose events so far the id would miss, unless `initial` allows that."""
+        if self._options.initial == "now":
+            return []
+        if self._stored is None and not self._former:
+            return []  # without a store, an id that has unsubscribed starts again at the present
+        unbroken = self._history.unbroken(saved)
+        patterns = [TopicFilter(pattern=pattern) for pattern in saved.position.patterns.values() if self._former]
+        return [name for name in topics if name not in unbroken and not any(one.selects(name) for one in patterns)]
 
     # --- the request --------------------------------------------------------------------------------------------------
 
@@ -317,6 +386,7 @@ class Takeover:
             case Basis.GROUP:
                 assert group is not None
                 self._check_initial()
+                self._check_compaction(grant)
                 position, adopted = adopt(
                     group, options, self._points, choice, origin=self._origin, grant=grant, first_grant=unsaved or grant
                 )
@@ -339,27 +409,31 @@ class Takeover:
             self._inheritance.check_point("initial", initial)
 
     def _at_point(self, name: str, point: Start | Literal["complete"], grant: Grant, choice: TopicFilter) -> _Start:
-        position = None if point == "now" else self._points.progress_at(name, point, grant, choice)
-        if point in ("complete", "earliest") and not self._has_row:
-            self._check_complete(position, grant, choice, refuses=point == "complete")
+        if point == "now":
+            return _Start(None, is_chosen=True)
+
+        options = self._options
+        if self._stored is not None and grant.min_subscriptions != 1:
+            position_of(None, 0)  # raises the error that any other start with a store gets
+        self._check_compaction(grant)
+
+        needs_history = options.needs_history(has_row=self._has_row)
+        refuses_any_loss = needs_history and options.on_lost == "fail"
+        resumes_from_row = name == "initial" and self._has_row
+        if point == "earliest" and (refuses_any_loss or resumes_from_row):
+            point = "complete"  # the check below or the store's row decides whether a gap matters
+        position = self._points.progress_at(name, point, grant, choice)
+        if needs_history:
+            missing = missing_before(position, grant, choice, self._history.answers)
+            missing = missing or missing_in_export(self._transport, grant.topics, self._waiting.meanwhile)
+            check_complete(options, missing)
         return _Start(position, is_chosen=True, resumed=point if isinstance(point, LivePosition) else None)
 
-    def _check_complete(
-        self, position: AcknowledgedProgress | None, grant: Grant, choice: TopicFilter, *, refuses: bool
-    ) -> None:
-        """Raise EventsLost if events lie before the earliest position. Without `refuses`, warn if there is a store."""
-        store = self._options.positions
-        if not refuses and store is None:
-            return
-        missing = missing_before(position, grant, choice, self._history.answers)
-        # A region that is rebuilt from a peer's backup gets only the records that the backup lacks.
-        if not missing and self._options.export is not None and (refuses or not (store and has_positions(store))):
-            missing = missing_in_export(self._transport, grant.topics, self._waiting.meanwhile)
-
-        if missing and refuses:
-            raise incomplete(self._options.id, missing)
-        if missing:
-            warn_of_incomplete(self._options.id, self._stored, missing)
+    def _check_compaction(self, grant: Grant) -> None:
+        options = self._options
+        if options.first_point == "complete" and options.needs_history(has_row=self._has_row):
+            names = grant.topics if grant.topic_by == "topic" else [source.topic for source in grant.next_offsets]
+            check_not_compacted(self._transport, options.id, filter(options.reads, names))
 
     @property
     def _has_row(self) -> bool:

@@ -3,6 +3,7 @@
 import math
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 
 from totalorder.errors import BrokerUnavailable, Fenced, SubscriptionEnded
@@ -167,6 +168,11 @@ class SubscriptionManager:
     def withdraw(self) -> None:
         """See ControlClient.withdraw."""
         self._requests.withdraw(TIMED_SEND_S)
+
+    def restore(self, topics: tuple[str, ...], lease_s: int, ends: dict[int, int]) -> None:
+        """Request the topics that the id had before a failed start. See GrantHistory.forget_withdrawn."""
+        make = self._request(topics, ends)
+        self._requests.replace_request(lambda number: replace(make(number), lease_s=lease_s), TIMED_SEND_S)
 
     def started(self) -> None:
         """Mark the subscription as in use, so that withdrawing a later request does not discard its pending events."""

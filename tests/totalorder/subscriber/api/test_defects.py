@@ -216,7 +216,7 @@ def test_command_prints_a_defect_with_its_traceback(
     monkeypatch.setattr("totalorder.subscriber.clients.transport_of", lambda _: lambda *_, **__: sim.transport())
     monkeypatch.setattr(domain_source.DomainTopicList, "look_up", lambda *_: None)  # It opens its own connections.
     with pytest.raises(SystemExit) as end:
-        main(["read", "a", "--domain", "d"])
+        main(["read", "a", "--domain", "d", "--until", "now"])
     stderr = capsys.readouterr().err
     assert end.value.code == 1
     assert "Traceback (most recent call last)" in stderr

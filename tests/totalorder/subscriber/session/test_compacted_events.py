@@ -110,7 +110,7 @@ def test_the_position_passes_skipped_events_only_with_the_event_before_them() ->
 def test_a_position_store_follows_past_skipped_events(tmp_path) -> None:
     sim, path = Simulation(), tmp_path / "app.db"
     sim.kafka.policies["a"] = "compact"
-    sim.subscriber("ab", positions=SqlitePositions(path)).close()
+    sim.subscriber("ab", initial="earliest", positions=SqlitePositions(path)).close()
     publish(sim, "-xx")
     sim.kafka.logs[A].clear()
     connection = sqlite3.connect(path)

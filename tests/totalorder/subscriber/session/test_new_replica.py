@@ -1,4 +1,4 @@
-"""A new replica starts with the whole history or from another replica's dump. Otherwise it refuses or warns."""
+"""A new replica starts with the whole history or from another replica's dump. Otherwise it is refused."""
 
 import shutil
 import sqlite3
@@ -12,7 +12,6 @@ from ordered_topics.simulated import ORDERED, RegionSimulation, copy_headers
 import totalorder as to
 from totalorder.kafka.transport import Partition
 from totalorder.subscriber.api.ordered_records import SEQUENCE
-from totalorder.subscriber.positions.store import Holder
 from totalorder.testing.kafka import SimCrash
 
 
@@ -71,7 +70,7 @@ def test_a_complete_start_is_refused_after_retention_until_the_remedy_is_applied
     for _ in range(2):
         with pytest.raises(to.EventsLost, match=r"History is incomplete.*\(2 of 'a'\)"):
             sim.start(initial="complete", positions=store)
-    with sim.start(initial="earliest", positions=store) as subscriber:
+    with sim.start(initial="earliest", on_lost="skip", positions=store) as subscriber:
         assert values(drain(subscriber)) == [*later]
 
 
@@ -134,17 +133,54 @@ def test_a_deleted_topic_makes_the_history_of_a_pattern_incomplete(sim):
 
 @RETENTIONS
 @pytest.mark.parametrize("name", ["initial", "start"])
-def test_earliest_warns_when_an_empty_store_gets_a_shortened_history(sim, tmp_path, caplog, retention, name):
+def test_earliest_is_refused_when_an_empty_store_would_get_a_shortened_history(sim, tmp_path, caplog, retention, name):
     sim.publish("1", "2")
     sim.start(id="old", positions=to.SqlitePositions(tmp_path / "old"), **{name: "earliest"}).close()
     retention(sim)
     sim.publish("3")
-    sim.start(id="storeless", **{name: "earliest"}).close()
-    assert "may differ" not in caplog.text
+    store = to.SqlitePositions(tmp_path / "new")
+    for settings in ({}, {name: "earliest"}):
+        with pytest.raises(to.EventsLost, match=r"History is incomplete.*\(2 of 'a'\)"):
+            sim.start(positions=store, **settings)
 
-    for _ in range(2):
-        sim.start(positions=to.SqlitePositions(tmp_path / "new"), **{name: "earliest"}).close()
+    with sim.start(positions=store, on_lost="skip", **{name: "earliest"}) as subscriber:
+        assert values(drain(subscriber)) == ["3"]
     assert caplog.text.count("without the first events (2 of 'a')") == 1
+    with sim.start(positions=store) as subscriber:
+        assert values(drain(subscriber)) == ["3"]
+
+
+def test_only_a_store_starts_with_the_first_event_by_default(sim, tmp_path):
+    sim.publish("1", "2")
+    with sim.start(id="stored", positions=to.SqlitePositions(tmp_path / "db")) as subscriber:
+        assert values(drain(subscriber)) == ["1", "2"]
+    with sim.start(id="storeless") as subscriber:
+        assert values(drain(subscriber)) == []
+
+
+@pytest.mark.parametrize("policy", ["compact", "compact,delete"])
+@pytest.mark.parametrize("earlier", ["", "12"])
+def test_a_compacted_topic_has_no_complete_history(sim, tmp_path, policy, earlier):
+    sim.kafka.policies["a"] = policy
+    sim.publish(*earlier)
+    store = to.SqlitePositions(tmp_path / "db")
+    for settings in ({"initial": "complete"}, {"start": "complete"}, {"positions": store}):
+        with pytest.raises(to.SettingsError, match=r"History may be incomplete.*compacts 'a'"):
+            sim.start("ab", **settings)
+    with sim.start("ab", initial="earliest", positions=store) as subscriber:
+        assert values(drain(subscriber)) == [*earlier]
+
+
+def test_a_complete_history_stops_at_a_gap_in_a_topic_whose_policy_is_hidden(sim):
+    sim.kafka.policies["a"] = ""
+    for value in "12":
+        sim.write("a", value, key=b"key")
+        sim.tick(1)
+    sim.kafka.compact(ORDERED)
+    with pytest.raises(to.EventsLost), sim.start(initial="complete") as subscriber:
+        drain(subscriber)
+    with sim.start(initial="earliest") as subscriber:
+        assert values(drain(subscriber)) == ["2"]
 
 
 # --- an ordered topic -------------------------------------------------------------------------------------------------
@@ -166,18 +202,12 @@ def test_an_ordered_topic_must_start_with_the_first_record_of_its_export(sim, ab
         sim.start(export="bank-eu", initial="complete")
 
 
-def test_the_rest_of_an_ordered_topic_causes_a_warning_only_in_an_empty_store(sim, tmp_path, caplog):
+@pytest.mark.parametrize("settings", [{}, {"export": "bank-eu"}])
+def test_the_rest_of_an_ordered_topic_is_refused_in_an_empty_store(sim, tmp_path, settings):
     sim.recreate_topic()
     export(sim, 7, 8)
-    backup = to.SqlitePositions(tmp_path / "backup")
-    holder = Holder(id="ledger-eu", domain="eu", generation=1, nonce="n")
-    backup.claim(holder, None)
-    backup.begin(holder, to.Position("eu", "log", 6))
-
-    sim.start(export="bank-eu", initial="earliest", positions=backup).close()
-    assert not caplog.text
-    sim.start(id="t", export="bank-eu", initial="earliest", positions=to.SqlitePositions(tmp_path / "empty")).close()
-    assert "starts at number 7" in caplog.text
+    with pytest.raises(to.EventsLost, match="starts at number 7"):
+        sim.start(initial="earliest", positions=to.SqlitePositions(tmp_path / "empty"), **settings)
 
 
 @pytest.mark.parametrize("earlier", [(), (1, 2)])
@@ -225,7 +255,8 @@ class Replica:
                 subscriber.stop()
 
         with self.start(initial=initial) as subscriber:
-            subscriber.run(apply, signals=False, **arguments)
+            keys = {"keys": lambda event: [event.key]} if "concurrency" in arguments else {}
+            subscriber.run(apply, signals=False, **keys, **arguments)
 
 
 @pytest.fixture
@@ -321,11 +352,20 @@ def test_the_source_cannot_commit_once_a_new_id_has_taken_over_in_its_own_databa
 
 
 @pytest.mark.parametrize("settings", [{}, {"initial": "complete"}, {"initial": "earliest"}, {"start": "now"}])
-def test_a_store_with_only_other_ids_gets_one_warning(one, caplog, settings):
+def test_a_dump_is_refused_under_a_new_id_until_that_names_it(one, settings):
     two = one.dump("two")
-    for _ in range(2):
-        two.start(**settings).close()
-    assert caplog.text.count('initial="stored:one"') == 1
+    with pytest.raises(to.StateError, match=r'Database may be a dump.*initial="stored:one"'):
+        two.start(**settings)
+    two.run("4", initial="stored:one")
+    assert two.effects == "1234"
+
+
+def test_a_new_id_shares_a_database_after_one_start_with_adopt(sim, one):
+    for adopt in (True, False):
+        with sim.start(id="other", positions=to.SqlitePositions(one.path, adopt=adopt)) as subscriber:
+            assert values(drain(subscriber)) == [*"1234"]
+    one.run("4")
+    assert one.effects == "1234"
 
 
 @pytest.mark.parametrize(
@@ -355,7 +395,7 @@ def applied(sites, name, path, count, initial):
     return [(event.site, int(event.value)) for event in events]
 
 
-def test_a_new_id_of_a_federation_continues_a_dump(tmp_path, caplog):
+def test_a_new_id_of_a_federation_continues_a_dump(tmp_path):
     sites = Operated()
     sites.publish(sites.eu, sites.us, sites.ap, sites.eu)
     assert applied(sites, "one", tmp_path / "one", 2, "complete") == [("eu", 1), ("us", 1)]
@@ -363,9 +403,36 @@ def test_a_new_id_of_a_federation_continues_a_dump(tmp_path, caplog):
     two = shutil.copy(tmp_path / "one", tmp_path / "two")
     assert applied(sites, "two", two, 1, "stored:one") == [("ap", 1)]
     assert applied(sites, "two", two, 1, "stored:one") == [("eu", 2)]
-    assert "stored:" not in caplog.text
-    applied(sites, "three", two, 1, "complete")
-    assert 'initial="stored:two"' in caplog.text
+    with pytest.raises(to.StateError, match=r'Database may be a dump.*initial="stored:two"'):
+        applied(sites, "three", two, 1, "complete")
+
+
+def test_an_empty_store_of_a_federation_gets_every_event_by_default(tmp_path):
+    sites = Operated()
+    sites.publish(sites.eu, sites.us)
+    assert applied(sites, "one", tmp_path / "one", 2, None) == [("eu", 1), ("us", 1)]
+
+
+@pytest.mark.parametrize("initial", [None, "earliest"])
+def test_an_empty_store_of_a_federation_is_refused_after_retention(tmp_path, initial):
+    sites = Operated()
+    sites.publish(sites.eu)
+    sites.us.missing_before = lambda *_: "an event"
+    with pytest.raises(to.EventsLost, match="would lack an event, at site 'us'"):
+        applied(sites, "one", tmp_path / "one", 1, initial)
+
+
+def test_a_restart_in_a_federation_adds_only_a_topic_without_events():
+    sites = Operated()
+    kafka = sites.us.transport.kafka
+    for name in "bc":
+        kafka.create(name, 1)
+    kafka.append(Partition("c", 0), value=b"")
+    sites.service("s", initial="complete").stop()
+    sites.service("s", topics=("a", "b"), initial="complete").stop()
+    with pytest.raises(to.SettingsError, match=r"Added topic has earlier events.*'us/c'"):
+        sites.service("s", topics=("a", "b", "c"), initial="complete")
+    sites.service("s", topics=("a", "b", "c"), initial="now")
 
 
 def test_a_complete_start_needs_a_sealed_site_unless_it_has_only_joined():

@@ -73,8 +73,9 @@ def test_earliest_and_a_time_and_now() -> None:
     time = datetime.fromtimestamp(sim.sequencer.batches[4].time_ms / 1000, UTC)
     sim.kafka.trim(Partition("c", 1), 2)
     gone = max(event.g for event in known if (event.topic, event.partition) == ("c", 1) and event.offset < 2)
-    remaining = [event for event in known if event.g > gone]
-    assert summary(taken(sim.subscriber("ac", id="earliest", start="earliest"))) == summary(remaining)
+    earliest = taken(sim.subscriber("ac", id="earliest", start="earliest", on_lost="skip"))
+    assert [event.g for event in earliest] == [event.g for event in known]
+    assert max(event.g for event in earliest if isinstance(event, Lost)) == gone
     reader: Reader[Any] = Reader(
         ["a"], domain="d", transport=sim.transport(), until="now", start=time, clock=lambda: sim.now,
         wall_clock=lambda: 2e9,
@@ -191,8 +192,8 @@ def test_deleted_history_is_reported() -> None:
 
 @pytest.mark.parametrize("kind", [Reader, Subscriber])
 @pytest.mark.parametrize("has_all_stamps", [True, False])
-def test_earliest_warns_of_retained_events_that_it_leaves_out_and_the_remedy_reads_them(
-    kind: type, has_all_stamps: bool, caplog: pytest.LogCaptureFixture
+def test_earliest_fails_rather_than_leave_out_retained_events_and_each_remedy_works(
+    kind: type, has_all_stamps: bool
 ) -> None:
     def read(**settings: Any) -> list[Any]:
         if kind is Subscriber:
@@ -207,13 +208,34 @@ def test_earliest_warns_of_retained_events_that_it_leaves_out_and_the_remedy_rea
     known = everything(sim, "ab")
     for number in range(2):
         sim.kafka.trim(Partition("d.stamps", number), 0 if has_all_stamps else 1)
-    assert (len(read(start="earliest")), "leaves out" in caplog.text) == (7, False)
+    assert len(read(start="earliest")) == 7
     (deleted,) = (event for event in known if event.topic == "b")
     sim.kafka.trim(Partition("b", deleted.partition), 1)
-    assert summary(read(start="earliest")) == summary(known[6:])
-    (position,) = re.findall(r'leaves out 5 events.*parse_position\("(.*?)"\)', caplog.text)
-    got = read(start=parse_position(position), on_lost="skip")
+    with pytest.raises(EventsLost, match="would leave out 5 events") as refusal:
+        read(start="earliest")
+    (position,) = re.findall(r"position (\S+\d)", refusal.value.remedy)
+    assert summary(read(start=parse_position(position))) == summary(known[6:])
+    got = read(start="earliest", on_lost="skip")
     assert [(event.g, type(event)) for event in got] == [(one.g, Lost if one is deleted else Event) for one in known]
+
+
+@pytest.mark.parametrize("later", ["a", "b"])
+@pytest.mark.parametrize("kind", [Reader, Subscriber])
+def test_earliest_fails_if_events_have_outlived_their_stamps(kind: type, later: str) -> None:
+    def read(topics: str, **settings: Any) -> list[Any]:
+        if kind is Subscriber:
+            return taken(sim.subscriber(topics, start="earliest", **settings))
+        return list(Reader(list(topics), domain="d", transport=sim.transport(), until="now", **settings))
+
+    sim = Simulation(stamps_partitions=1)
+    for topic in ("a", later):
+        sim.publish(topic)
+        sim.tick(1)
+    sim.kafka.trim(Partition("d.stamps", 0), 1)
+    with pytest.raises(EventsLost, match=r"Stamps have expired.* of 'a',"):
+        read("ab")
+    assert [event.topic for event in read("ab", on_lost="skip")] == [later]
+    assert len(read("b")) == (later == "b")
 
 
 @pytest.mark.parametrize("following", ["a", "ca", "request"])
@@ -374,7 +396,7 @@ def test_earliest_starts_at_the_delayed_stamps_of_the_grant_if_all_others_expire
                 sim.kafka.held.pop(at, None)
 
     transport.on_poll = show_what_is_waited_for
-    subscriber = sim.subscriber("abc", start="earliest", transport=transport)
+    subscriber = sim.subscriber("abc", start="earliest", on_lost="skip", transport=transport)
     if is_killed_at_once:
         transport.close()
         subscriber = sim.subscriber("abc")

@@ -214,7 +214,7 @@ def test_a_reader_ends_with_the_last_write_from_any_start(shop):
     shop.write(b"3")
     assert shop.read(start=reader.position, live=True) == [b"2", b"3"]
     shop.write(b"4")
-    options = ["--until", "end", "--domain", shop.job.domain, "--bootstrap-servers", shop.job.servers]
+    options = ["--domain", shop.job.domain, "--bootstrap-servers", shop.job.servers]
     assert [
         line[-1] for line in CliRunner().invoke(build_app(), ["read", shop.topic, *options]).stdout.splitlines()
     ] == [*"1234"]

@@ -1,44 +1,89 @@
-"""Finds the events that a start at the earliest point would miss, for `initial="complete"` (docs/adr/0089).
+"""Finds the events that a start at the earliest point, or a restart with more topics, would miss (docs/adr/0089, 0094).
 
-Each function returns a description of what is missing, which is empty if nothing is.
+Each function named `missing_…` returns a description of what is missing, which is empty if nothing is.
 """
 
 import logging
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Sequence
 
-from totalorder.errors import EventsLost
-from totalorder.kafka.scan import read_onward
-from totalorder.kafka.transport import Partition, Record, Transport
+from totalorder.errors import EventsLost, SettingsError
+from totalorder.kafka.transport import Partition, Transport
 from totalorder.sequencer.wire.control import Answer, Grant, Retired, Skipped
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.position import AcknowledgedProgress
 from totalorder.subscriber.fetch.seek import StartLocator
 from totalorder.subscriber.fetch.stamps_scanner import Others
+from totalorder.subscriber.options import Options
 from totalorder.subscriber.reading.topic_filter import TopicFilter
 from totalorder.text import few
 
 _LOG = logging.getLogger("totalorder.subscriber")
 _MAX_NAMED = 5
-_SEQUENCE = "totalorder.sequence"
-"""The last header of each record that an export writes."""
-_FROM_COPY = 'Restore a dump of another replica\'s database, and pass initial="stored:ITS_ID"'
 
 
-def incomplete(id: str, missing: str) -> EventsLost:  # noqa: A002
-    """Return the error that refuses a new id."""
-    return EventsLost(
+class HistoryIncomplete(EventsLost):
+    """A start that needs every event would miss some."""
+
+
+class HistoryCompacted(SettingsError):
+    """A start that needs every event has a compacted topic."""
+
+
+class LateTopic(SettingsError):
+    """A restart adds a topic that has events."""
+
+
+def incomplete(id: str, missing: str, name: str = "initial") -> HistoryIncomplete:  # noqa: A002
+    """Return the error that refuses a new id. `name` is the argument that gave its start."""
+    return HistoryIncomplete(
         f"History is incomplete: new subscriber {id!r} would lack {missing}",
-        remedy=f'{_FROM_COPY}. To start without those events, pass initial="earliest"',
+        remedy='Restore a dump of another replica\'s database, and pass initial="stored:ITS_ID". To do without those '
+        f'events, start once with {name}="earliest" and on_lost="skip" (--on-lost skip)',
     )
 
 
-def warn_of_incomplete(id: str, store: object, missing: str) -> None:  # noqa: A002
-    """Log that an empty store starts without some events."""
+def check_complete(options: Options, missing: str) -> None:
+    """Raise HistoryIncomplete if something is missing, unless the caller has accepted that."""
+    if not missing:
+        return
+    if options.first_point != "earliest" or options.on_lost != "skip":
+        raise incomplete(options.id, missing, "initial" if options.start == "saved" else "start")
     _LOG.warning(
-        "subscriber %r starts in %s without %s, so it may differ from older replicas. %s. "
-        'initial="complete" refuses such a start',
-        *(id, store, missing, _FROM_COPY),
+        'subscriber %r starts in %s without %s, because on_lost is "skip". It may differ from older replicas',
+        *(options.id, options.positions, missing),
     )
+
+
+def check_not_compacted(transport: Transport, id: str, kafka_topics: Iterable[str]) -> None:  # noqa: A002
+    """Raise SettingsError for a compacted topic. Even if it is whole now, it may lose events before they are read."""
+    existing = [name for name in sorted(set(kafka_topics)) if transport.partitions(name)]
+    if compacted := [repr(name) for name in existing if "compact" in (transport.cleanup(name) or ())]:
+        raise HistoryCompacted(
+            f"History may be incomplete: new subscriber {id!r} needs every event, but Kafka compacts "
+            f"{few(compacted, _MAX_NAMED)}",
+            remedy='If only the last value of each key matters, pass initial="earliest" (--initial earliest). '
+            "Otherwise use a topic with cleanup.policy=delete",
+        )
+
+
+def check_no_late_topics(id: str, late: Collection[str]) -> None:  # noqa: A002
+    """Raise SettingsError if a restart adds topics whose earlier events the id would never get."""
+    if late:
+        raise LateTopic(
+            f"Added topic has earlier events: subscriber {id!r} would never receive those of "
+            f"{few([*map(repr, sorted(late))], _MAX_NAMED)}",
+            remedy="To apply them, start a new id (for a Service, a new `replica`) on an empty database, or on a dump "
+            'of a replica that reads the topic. To start the topic at its next event, pass initial="now" '
+            "(--initial now) for one start. Replicas then stay equal only if the topic is idle until all have started",
+        )
+
+
+def has_events(transport: Transport, domain: str, topic: str, topic_by: str, others: Others) -> bool:
+    """Return whether a topic has had events. If topics come from keys or headers, only the remaining stamps show it."""
+    if topic_by == "topic":
+        return has_had_records(transport, topic)
+    partitions = transport.partitions(DomainTopics(domain=domain).stamps)
+    return StartLocator(transport, domain, TopicFilter((topic,)), partitions, others).first_n() is not None
 
 
 def missing_before(
@@ -62,34 +107,6 @@ def missing_before(
     return ""
 
 
-def missing_in_export(transport: Transport, topics: Collection[str], others: Others) -> str:
-    """Describe the records that an export has numbered before the first one in its ordered topic."""
-    for topic in sorted(topics):
-        first = _first_record(transport, topic, others)
-        if first is None or not first.headers:
-            continue
-        name, number = first.headers[-1]
-        if name == _SEQUENCE and number and number != b"1":
-            return f"the export's first records, because {topic!r} starts at number {number.decode('latin-1'):.20}"
-    return ""
-
-
-def _first_record(transport: Transport, topic: str, others: Others) -> Record | None:
-    if transport.partitions(topic) != 1:
-        return None
-    at = Partition(topic, 0)
-
-    def polled(records: list[Record]) -> None:
-        others([record for record in records if record.topic != topic], bool(records))
-
-    begin = transport.beginning_offsets([at])[at]
-    end = transport.end_offsets([at])[at]
-    count = 1
-    while not (found := read_onward(transport, at, begin, min(end, begin + count), polled)) and begin + count < end:
-        count *= 16  # the topic starts with an aborted transaction
-    return found[0] if found else None
-
-
 def missing_at_site(transport: Transport, domain: str, topics: Collection[str], topic_by: str) -> str:
     """Describe the events whose stamps have expired. Without a grant, each topic's oldest stamp shows their number."""
     partitions = transport.partitions(DomainTopics(domain=domain).stamps)
@@ -98,13 +115,14 @@ def missing_at_site(transport: Transport, domain: str, topics: Collection[str], 
         locator = StartLocator(transport, domain, choice, partitions, lambda *_: None)
         if not any(locator.log.begins.values()):
             break
-        is_unused = topic_by == "topic" and not _has_had_records(transport, topic)
+        is_unused = topic_by == "topic" and not has_had_records(transport, topic)
         if not is_unused and (first := locator.first_n()) != 1:
             count = "" if first is None else f"{first - 1:,} "
             return f"the first {count}events of {topic!r}, because their stamps have expired"
     return ""
 
 
-def _has_had_records(transport: Transport, topic: str) -> bool:
+def has_had_records(transport: Transport, topic: str) -> bool:
+    """Return whether a Kafka topic exists and was ever written to."""
     partitions = [Partition(topic, number) for number in range(transport.partitions(topic))]
     return bool(partitions) and any(transport.end_offsets(partitions).values())

@@ -17,7 +17,7 @@ from totalorder.subscriber.options import Options
 from totalorder.subscriber.position import Position
 from totalorder.subscriber.reading.topic_filter import TopicFilter
 from totalorder.subscriber.refusals import combination_error
-from totalorder.subscriber.session.resume.completeness import incomplete
+from totalorder.subscriber.session.resume.completeness import check_complete
 from totalorder.subscriber.session.resume.start_points import StartPoints
 
 if TYPE_CHECKING:
@@ -75,8 +75,9 @@ def adopt(
     # 2. Find the stamp of the first uncommitted event in each partition.
     firsts = group.first_events(offsets, logs, grant.next_offsets)
     g, unordered = points.first_g(firsts, grant)
-    if options.initial == "complete" and (short := {at: "" for at in missing if offsets[at] or at in unordered}):
-        raise incomplete(options.id, f"the first events of {listed(short)}, for which the group has no offset")
+    short = {at: "" for at in missing if offsets[at] or at in unordered}
+    if short and options.needs_history(has_row=False):
+        check_complete(options, f"the first events of {listed(short)}, for which the group has no offset")
     if unordered := {at: offset for at, offset in unordered.items() if at not in missing}:
         where = listed({at: f"is at {offsets[at]} and has an order from {first}" for at, first in unordered.items()})
         raise StateError(

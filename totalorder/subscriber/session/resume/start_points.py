@@ -129,14 +129,18 @@ class StartPoints:
                 remedy=f'Use {name}="now" to start with new events',
             )
 
-        if point == "complete":
-            point = "earliest"
         if isinstance(point, LivePosition):
             listed = () if choice.pattern is None else (grant.topics, grant.former)  # earlier releases issued these
             point = self._waiting.resolver(self._history.answers).resolve(point, [choice, *map(TopicFilter, listed)])
 
         locator = self._locator(TopicFilter(grant.topics, None if choice.pattern is None else NO_TOPIC), grant)
-        marks, after = locator.find(point, self._history.answers)
+        if point == "complete" or (point == "earliest" and self._options.awaits_snapshot):
+            found = locator.earliest(self._history.answers, None)  # the caller checks what lies before it
+            marks, after = found.marks, found.g
+        elif point == "earliest":
+            marks, after = locator.find_oldest(self._history.answers, skips=self._options.on_lost == "skip")
+        else:
+            marks, after = locator.find(point, self._history.answers)
         if isinstance(point, Position) and after > grant.g:
             raise SettingsError(
                 f"{name} = {point} is after the latest stamp, at g {grant.g}", remedy=f'Use {name}="now" to start there'
@@ -149,7 +153,7 @@ class StartPoints:
 
         if choice.pattern is None:
             return progress
-        if point == "earliest":  # only what Kafka still has, so without the topics that were deleted
+        if point in ("earliest", "complete"):  # only what Kafka still has, so without the topics that were deleted
             retired = (one for one in self._history.answers if isinstance(one, Retired) and one.g < grant.g)
             after = max([after, *(one.g for one in retired if choice.selects(one.topic))])
         return replace(progress, patterns={after: choice.pattern})
