@@ -195,6 +195,10 @@ class RequestConflict(EventRejected):
     """A request has the id of an earlier one, but another topic or payload. It has no effect."""
 
 
+class RequestUnknown(Error):
+    """`Service.result` has found no request with this id. None has taken effect, or its id has expired."""
+
+
 class OutcomeUnknown(Error):
     """`Service.submit` has no result yet, and the request may still take effect. Repeat it with the same id.
 

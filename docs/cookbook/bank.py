@@ -77,7 +77,7 @@ async def post_transfer(payment: Transfer) -> object:
 
 @app.get("/payments/{key}")
 async def get_payment(key: Name) -> object:
-    return await ledger.result(key) or JSONResponse({"detail": "Not Found"}, 404)
+    return await ledger.result(key)
 
 
 @app.get("/accounts/{name}")
@@ -92,6 +92,8 @@ async def get_readiness() -> JSONResponse:
 
 @app.exception_handler(to.Error)
 async def report(_: Request, error: to.Error) -> JSONResponse:
+    if isinstance(error, to.RequestUnknown):
+        return JSONResponse({"detail": "Not Found"}, 404)
     if isinstance(error, to.EventRejected):
         return JSONResponse({"detail": error.reason}, 409)
     return JSONResponse({"detail": "Temporarily unavailable. Repeat the request, with the same payment id."}, 503)

@@ -1,24 +1,34 @@
 """A service's handler, with the conversions of its payload and its result."""
 
 import inspect
+import struct
 import sys
 import typing
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
+from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import Any
 from zlib import crc32
 
-import pydantic_core
 from pydantic import PydanticUserError, TypeAdapter, ValidationError
 
-from totalorder.errors import EventRejected, SettingsError
+from totalorder.errors import Error, EventRejected, SettingsError
+from totalorder.service import schemas
+from totalorder.service.values import Reading, ValueChanged, check_own_reading, checked_json, is_struct, secret_in
 from totalorder.subscriber.event import Event
 
 MAX_RESULT_BYTES = 65_535
 MAX_REASON_CHARS = 1_000
-_BUILT_IN = (dict, str)
+LAZY_RESULTS = frozenset((CoroutineType, AsyncGeneratorType, GeneratorType))
+"""The types of what a function returns before it has run. See `Handler.check_has_run`."""
 _MALFORMED = "MalformedPayload"
+_PLAIN_FUNCTION = "Define it with `def`, and without `yield`. It does no I/O, because it may run several times"
+_PARSER_ERRORS = (ValueError, RecursionError, EOFError, struct.error)
+_PARSER_ERROR_NAMES = frozenset((
+    *("DecodeError", "ValidationError", "SerializationError"),
+    *("InvalidAvroBinaryEncoding", "SchemaResolutionException"),
+))  # fmt: skip
 
 
 class Handler:
@@ -33,6 +43,8 @@ class Handler:
         function: Callable[..., Any],
         rejects: tuple[type[Exception], ...] = (),
         deserializer: Callable[[Event], Any] | None = None,
+        *,
+        is_timer: bool = False,
     ) -> None:
         self.function = function
         self.rejects: tuple[type[Exception], ...] = (EventRejected, *rejects)
@@ -40,17 +52,23 @@ class Handler:
         self._name = getattr(function, "__name__", repr(function))
 
         payload_type, result_type = self._annotations()
-        self.parse = self._parser(payload_type) if deserializer is None else bytes
+        if is_timer and payload_type is bytes:
+            remedy = "Annotate it with the key's type, such as str. For bytes, set the timer with their hex()"
+            raise SettingsError(f"The handler {self._name} would get the JSON of its key as bytes", remedy=remedy)
+
+        self._takes_tombstones = not is_timer and payload_type == bytes | None
+        self._is_raw = deserializer is None and (payload_type is bytes or self._takes_tombstones)
+        self._is_json = deserializer is None and not self._is_raw
+        self._classes = tuple(_classes_in(payload_type))
+        self.parse: Callable[[bytes], Any] = self._parser(payload_type) if self._is_json else bytes
         """From a record's value to its payload, if there is no deserializer. `malformed` judges its errors."""
-        self._parse_result = self._parser(Any if result_type is bytes else result_type)
+        self._parse_result = self._parser(result_type, is_result=not is_timer)
 
     def _annotations(self) -> tuple[Any, Any]:
         function = self.function
-        if inspect.iscoroutinefunction(function) or inspect.isgeneratorfunction(function):
-            raise SettingsError(
-                f"The handler {self._name} is not a plain function",
-                remedy="Define it with `def`, and without `yield`. It does no I/O, because it may run several times",
-            )
+        innermost = inspect.unwrap(function, stop=_is_async)
+        if _is_async(innermost) or inspect.isgeneratorfunction(function):
+            raise SettingsError(f"The handler {self._name} is not a plain function", remedy=_PLAIN_FUNCTION)
         try:
             payload = next(iter(inspect.signature(function).bind(None, None).arguments))
             hints = typing.get_type_hints(function, include_extras=True) if inspect.isroutine(function) else {}
@@ -62,19 +80,36 @@ class Handler:
             raise SettingsError(f"The handler {self._name} has an unknown type: {error}", remedy=remedy) from None
         return hints.get(payload, Any), hints.get("return", Any)
 
-    def _parser(self, kind: Any) -> Callable[[bytes], Any]:
-        if kind is bytes:
-            return bytes
-        if _is_struct(kind):
-            decode: Callable[[bytes], Any] = sys.modules["msgspec"].json.Decoder(kind).decode
-            return decode
+    def _parser(self, kind: Any, *, is_result: bool = False) -> Callable[[bytes], Any]:
         try:
-            return TypeAdapter(kind).validator.validate_json
-        except PydanticUserError:
+            if any(map(is_struct, _classes_in(kind))):
+                decode: Callable[[bytes], Any] = sys.modules["msgspec"].json.Decoder(kind).decode
+                return decode
+            adapter: TypeAdapter[Any] = TypeAdapter(kind)
+        except (PydanticUserError, TypeError):
             raise SettingsError(
                 f"The handler {self._name} has a type that cannot be read from JSON: {kind!r}",
-                remedy="Use a pydantic model, a dataclass, a msgspec.Struct or a built-in type",
+                remedy="Use a pydantic model, a dataclass, a msgspec.Struct or a built-in type. In a union, each "
+                "Struct needs a tag",
             ) from None
+
+        if not is_result:
+            return adapter.validator.validate_json
+        if schemas.masks_secret(adapter):
+            refusal = secret_in(f"The result of the handler {self._name}")
+            raise SettingsError(refusal.what, remedy=refusal.remedy)
+        return schemas.reader_of_own_json(adapter)
+
+    def parse_tombstone(self) -> Any:
+        """Return the payload of a record without a value. It has the errors of `parse`."""
+        if self._is_json:
+            return self.parse(b"null")
+        if not self._takes_tombstones:
+            raise ValueChanged(
+                f"The handler {self._name} takes bytes, but the record is a tombstone, which has no value",
+                remedy="Annotate its payload with `bytes | None`",
+            )
+        return None
 
     def malformed(self, error: Exception) -> EventRejected | None:
         """Return the rejection for a parser's error. None means that the record may be valid, as in an outage."""
@@ -82,17 +117,70 @@ class Handler:
             first = error.errors(include_url=False, include_input=False)[0]
             where = ".".join(map(str, first["loc"])) or "the payload"
             return EventRejected(f"Malformed payload: {first['type']} at {where}", kind=_MALFORMED)
+        if isinstance(error, ValueChanged):
+            return None
         if isinstance(error, self.rejects):
             return rejection_of(error)
 
-        is_parser_error = type(error).__name__ in ("DecodeError", "ValidationError", "SerializationError")
-        if isinstance(error, ValueError | RecursionError) or is_parser_error:
-            return EventRejected(f"Malformed payload: {type(error).__name__}", kind=_MALFORMED)
+        name = type(error).__name__
+        if isinstance(error, _PARSER_ERRORS) or name in _PARSER_ERROR_NAMES or _is_bad_avro(error):
+            return EventRejected(f"Malformed payload: {name}", kind=_MALFORMED)
         return None
 
-    def result_from(self, encoded: bytes) -> Any:
-        """Return a result for a caller."""
-        return self._parse_result(encoded)
+    def check_has_run(self, result: Any) -> None:
+        """Raise Error if a result of LAZY_RESULTS shows that a decorator has hidden `async def` or `yield`."""
+        if isinstance(result, GeneratorType) and result.gi_code.co_name == "<genexpr>":
+            return
+        if isinstance(result, CoroutineType):
+            result.close()
+        raise Error(f"The handler {self._name} has not run, because it is not a plain function", remedy=_PLAIN_FUNCTION)
+
+    # --- values for this handler --------------------------------------------------------------------------------------
+
+    def value_for(self, payload: object) -> bytes | None:
+        """Return the record's value for a payload of `submit`. It has the errors of `checked_json`.
+
+        A payload that is simply malformed is published, so that its request gets the rejection.
+        """
+        if isinstance(payload, bytes):
+            return payload
+        if payload is None and self._is_raw:
+            self.parse_tombstone()
+            return None
+
+        value = checked_json(payload, "The payload", is_public=True)
+        try:
+            self.check_arrival(payload, value, "The payload", is_exact=True)
+        except ValueChanged:
+            # A field with only a `serialization_alias` is read by its name.
+            with suppress(Exception):
+                by_name = checked_json(payload, "The payload", is_public=True, by_alias=False)
+                if self.parse(by_name) == payload:
+                    return by_name
+            raise
+        return value
+
+    def check_arrival(self, payload: object, value: bytes, noun: str, *, is_exact: bool = False) -> None:
+        """Raise ValueChanged if this handler would read a model's JSON as another value. See `Reading`."""
+        if not self._is_json:
+            return
+        try:
+            read = self.parse(value)
+        except Exception:
+            check_own_reading(payload, noun)
+        else:
+            Reading(self._classes, is_exact=is_exact).check(payload, read, noun)
+
+    def result_from(self, encoded: bytes, request_id: str) -> Any:
+        """Return a result for a caller. Raises Error."""
+        try:
+            return self._parse_result(encoded)
+        except Exception as error:
+            raise Error(
+                f"The request {request_id!r} has taken effect, but its result does not match the return annotation of "
+                f"the handler {self._name}",
+                remedy="Correct the annotation. Service.result() returns the result as plain JSON values",
+            ) from error
 
 
 def source_version(handlers: Iterable[Handler]) -> str:
@@ -104,17 +192,9 @@ def source_version(handlers: Iterable[Handler]) -> str:
     return f"{crc32(b''.join(sorted(sources))):08x}" if sources else "unknown"
 
 
-def to_json(value: object) -> bytes:
-    """Encode a payload or a result. Raises ValueError."""
-    if type(value) not in _BUILT_IN and _is_struct(type(value)):
-        encoded: bytes = sys.modules["msgspec"].json.encode(value)
-        return encoded
-    return pydantic_core.to_json(value, by_alias=True)
-
-
 def encode_result(result: object) -> bytes:
-    """Encode a handler's result. Raises EventRejected if it is too large, and ValueError."""
-    if len(encoded := to_json(result)) > MAX_RESULT_BYTES:
+    """Encode a handler's result. Raises EventRejected if it is too large. `checked_json` has further errors."""
+    if len(encoded := checked_json(result, "The handler's result", is_public=False)) > MAX_RESULT_BYTES:
         raise EventRejected(f"The result has more than {MAX_RESULT_BYTES:,} bytes", kind="ResultTooLarge")
     return encoded
 
@@ -124,6 +204,26 @@ def rejection_of(error: Exception) -> EventRejected:
     return error if isinstance(error, EventRejected) else EventRejected(str(error), kind=type(error).__name__)
 
 
-def _is_struct(kind: object) -> bool:
-    msgspec = sys.modules.get("msgspec")
-    return msgspec is not None and isinstance(kind, type) and issubclass(kind, msgspec.Struct)
+def _is_async(function: Any) -> bool:
+    checks = inspect.iscoroutinefunction, inspect.isasyncgenfunction
+    return any(check(each) for each in (function, type(function).__call__) for check in checks)
+
+
+def _classes_in(kind: Any, aliases: tuple[object, ...] = ()) -> Iterator[type]:
+    """Yield the classes that an annotation names. `aliases` are the type aliases that it is part of."""
+    if isinstance(origin := typing.get_origin(kind) or kind, type):
+        yield origin
+    if type(kind).__name__ == "TypeAliasType" and kind not in aliases:
+        with suppress(NameError):
+            yield from _classes_in(kind.__value__, (*aliases, kind))
+    for argument in typing.get_args(kind):
+        yield from _classes_in(argument, aliases)
+
+
+def _is_bad_avro(error: Exception) -> bool:
+    """Return whether fastavro has raised the error at a wrong byte. It has no class for that."""
+    trace = error.__traceback__
+    while trace is not None and trace.tb_next is not None:
+        trace = trace.tb_next
+    module = "" if trace is None else trace.tb_frame.f_globals.get("__name__", "")
+    return isinstance(error, IndexError | OverflowError) and module.startswith("fastavro.")

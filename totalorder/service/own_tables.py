@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from sqlalchemy import BigInteger, Column, Index, LargeBinary, String
+from sqlalchemy import BigInteger, Column, Connection, Index, LargeBinary, String, inspect
 from sqlalchemy.orm import declarative_base
 
 from totalorder.service.rows.tables import Table
@@ -16,6 +16,7 @@ _MAX_CHUNK_BYTES = (1 << 24) - 1
 CLOCK = "request_clock_ms"
 LAST_ID = "last_id"
 DIGEST = "digest"
+TICKS_ONLY = "expiry_by_ticks_only"
 RULES = "rules"
 LAST_TIMER = "last_timer"
 LAST_OUTPUT = "last_output"
@@ -23,13 +24,17 @@ FIRST_OUTPUT_MS = "first_output_ms"
 OUTPUT_CHECKSUM = "output_checksum"
 """The names of the counters."""
 
+UNCOMPARED_COUNTERS = DIGEST, TICKS_ONLY
+UNCOMPARED_COLUMNS = "result", "value_digest"
+"""They depend on a replica's release. A new null column or a new wording also changes the text of a result."""
+
 
 class OwnTables:
     """A service has `timers` only with an own topic, and `outbox` only with outputs.
 
     Attributes:
         all: Those that this service uses.
-        compared: Those of them that are equal on all replicas, except for the counter DIGEST.
+        compared: Those of them that are equal on all replicas, except for UNCOMPARED_COUNTERS and UNCOMPARED_COLUMNS.
         counter_names: The counters that this service uses.
     """
 
@@ -48,6 +53,7 @@ class OwnTables:
             expires_ms=Column(BigInteger, nullable=False, index=True),
             rejection=Column(String(100)),
             result=Column(LargeBinary, nullable=False),
+            value_digest=Column(String(32)),
         )
         self.counters = table(
             "counters",
@@ -57,9 +63,11 @@ class OwnTables:
         self.timers = table(
             "timers",
             Index(f"ix_{prefix}_timers_due", "due_ms", "number"),
+            Index(f"ix_{prefix}_timers_value", "value_digest"),
             id=Column(String(MAX_TIMER_CHARS), primary_key=True),
             due_ms=Column(BigInteger, nullable=False),
             number=Column(BigInteger, nullable=False),
+            value_digest=Column(String(32)),
         )
         self.outbox = table(
             "outbox",
@@ -71,11 +79,24 @@ class OwnTables:
 
         self.compared = [self.requests, self.counters, *([self.timers] if has_timers else [])]
         self.all = [*self.compared, *([self.outbox] if has_outbox else [])]
-        self.counter_names = [CLOCK, LAST_ID, DIGEST, RULES]
+        self.counter_names = [CLOCK, TICKS_ONLY, LAST_ID, DIGEST, RULES]
         if has_timers:
             self.counter_names.append(LAST_TIMER)
         if has_outbox:
             self.counter_names += [LAST_OUTPUT, FIRST_OUTPUT_MS, OUTPUT_CHECKSUM]
+
+    def upgrade(self, connection: Connection) -> None:
+        """Add the column that the tables of 0.11.0 lack. A worker of that release ignores it, and leaves it null."""
+        inspector = inspect(connection)
+        for table in (self.requests, self.timers):
+            if table not in self.all or not inspector.has_table(table.name):
+                continue
+            if all(column["name"] != "value_digest" for column in inspector.get_columns(table.name)):
+                name = connection.dialect.identifier_preparer.format_table(table.sql)
+                connection.exec_driver_sql(f"ALTER TABLE {name} ADD COLUMN value_digest VARCHAR(32)")
+            for index in table.sql.indexes:
+                if "value_digest" in index.columns:
+                    index.create(connection, checkfirst=True)
 
 
 class Counters:

@@ -47,7 +47,8 @@ class Program:
         except Exception as error:
             raise handler.malformed(error) or error from None
 
-    def check_output(self, topic: str) -> None:
-        """Raise Error unless the service may publish to this topic."""
+    def check_output(self, topic: str) -> Handler | None:
+        """Raise Error unless the service may publish to this topic. Returns its own handler of that topic."""
         if topic not in self.settings.outputs:
             raise Error(f"The topic {topic!r:.100} is not among the service's outputs", remedy="Add it to `outputs`")
+        return self.handlers.get(topic)

@@ -35,7 +35,9 @@ class ScratchState(State):
     @property
     def timers(self) -> dict[tuple[str, Any], datetime]:
         """The time of each timer that is set, by its name and key. A key that is not a scalar is given as JSON."""
-        times = dict(effect for effect in self._effects if isinstance(effect, tuple))
+        timers = [effect for effect in self._effects if isinstance(effect, tuple)]
+        latest = {timer.value_digest or timer: (timer, due) for timer, due in timers}
+        times = dict(latest.values())
         return {_shown(timer): EPOCH + timedelta(milliseconds=due) for timer, due in times.items() if due is not None}
 
     @property

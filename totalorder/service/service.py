@@ -2,13 +2,14 @@
 
 import asyncio
 import json
+import logging
 import math
 import signal
 import sys
 import threading
 import time
 from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import asynccontextmanager, nullcontext
+from contextlib import asynccontextmanager, nullcontext, suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any, TypeVar
@@ -16,16 +17,25 @@ from uuid import uuid4
 
 from sqlalchemy import URL, Engine
 
-from totalorder.errors import Error, EventRejected, OutcomeUnknown, SettingsError, StateError, SubscriptionEnded
+from totalorder.errors import (
+    Error,
+    EventRejected,
+    OutcomeUnknown,
+    RequestUnknown,
+    SettingsError,
+    StateError,
+    SubscriptionEnded,
+)
 from totalorder.kafka.topic_names import check_topic_name
 from totalorder.monitoring.subscribers import SubscriberCollector
-from totalorder.service.handlers import Handler, source_version, to_json
-from totalorder.service.log import LOG
+from totalorder.service.handlers import Handler, source_version
+from totalorder.service.log import log_failure
 from totalorder.service.program import Program
-from totalorder.service.requests import Request, digest_of, outcome_of
+from totalorder.service.requests import Request, digest_of, outcome_of, value_digest_of
 from totalorder.service.rows.tables import Stored
 from totalorder.service.settings import Settings
 from totalorder.service.timers import check_timer_name
+from totalorder.service.values import ValueChanged, to_json
 from totalorder.service.worker.callers import Caller
 from totalorder.service.worker.database import Database
 from totalorder.service.worker.publisher import Record
@@ -71,10 +81,13 @@ class Service:
         outputs: The topics to which the handlers publish.
         output_site: In a federation, the site to which all replicas publish those events:
             `Federation.load("sites.toml").site("eu")`.
+        wait_for_peer: In a federation, whether an event is applied only once another region has it too. With False,
+            calls are faster, but a seal can undo their results, and lose or repeat outputs.
         rules: The highest version of the rules that this code knows. See `State.rules`.
         digests: Whether receipts carry a digest of each event, by which `totalorder audit` compares the replicas.
         batch_size: The maximum number of waiting events that share a transaction, up to 10,000. It affects only speed.
         keep_requests_s: For at least how many seconds the id of a request is remembered. The default is seven days.
+            Ids expire only at the ticks of `own_topic`.
         max_waiting: How many calls of `submit` may wait at once in this process.
         collector: Reports the metrics of this process while it is the active one.
         **options: Arguments of Subscriber (docs/reference/options.md), such as `domain`, `bootstrap_servers` and
@@ -96,6 +109,7 @@ class Service:
         own_topic: str | None = None,
         outputs: Sequence[str] = (),
         output_site: Site | None = None,
+        wait_for_peer: bool = True,
         rules: int = 1,
         digests: bool = True,
         batch_size: int = 10_000,
@@ -115,6 +129,7 @@ class Service:
             own_topic=own_topic,
             outputs=outputs,
             output_site=output_site,
+            wait_for_peer=wait_for_peer,
             rules=rules,
             digests=digests,
         )
@@ -142,7 +157,8 @@ class Service:
         """Return a decorator that makes `handler(payload, state)` the topic's handler, and returns it unchanged.
 
         The payload is read from JSON as the type of its annotation: a pydantic model, a dataclass, a `msgspec.Struct`
-        or a built-in type. With `bytes`, it is the record's value. The result goes to the caller of `submit`.
+        or a built-in type. With `bytes`, it is the record's value, and `bytes | None` also takes a tombstone. The
+        result goes to the caller of `submit`.
 
         A handler must depend only on its arguments, and do no I/O. It may be called several times for one event.
         An error that does not reject the event holds the replica there, with retries, until you deploy a fix.
@@ -150,8 +166,8 @@ class Service:
         Args:
             topic: The topic.
             rejects: The errors that reject the event, besides EventRejected.
-            deserializer: A function from the Event to its payload, for other formats than JSON. A ValueError from it
-                rejects the event as malformed.
+            deserializer: A function from the Event to its payload, for other formats than JSON. A ValueError or
+                an EOFError from it rejects the event as malformed.
 
         Raises:
             SettingsError: The topic has a handler, the function is unsuitable, or the service is running.
@@ -198,7 +214,7 @@ class Service:
             if name in handlers or self._is_running:
                 remedy = f"Give each {noun} one handler, before the service starts"
                 raise SettingsError(f"Cannot add a handler for the {noun} {name!r}", remedy=remedy)
-            handlers[name] = Handler(function, classes, deserializer)
+            handlers[name] = Handler(function, classes, deserializer, is_timer=handlers is self._timers)
             return function
 
         return register
@@ -247,8 +263,8 @@ class Service:
         """Run the service in a thread during a block. Pass it as `FastAPI(lifespan=service.lifespan)`.
 
         The block starts once the database was checked, without waiting for Kafka. An error that no restart would fix
-        is logged, and raised when the block ends. To end it, an application that runs in the main thread gets SIGTERM,
-        and a block without an application is cancelled.
+        is logged, and raised when the block ends. To end it, a server that runs in the main thread gets SIGTERM. That
+        is any process that passes `app` or handles that signal. A block without `app` is also cancelled.
 
         Args:
             app: The ASGI application, if there is one.
@@ -262,7 +278,9 @@ class Service:
                 return
             if app is None and task is not None:
                 task.cancel()
-            elif threading.current_thread() is threading.main_thread():
+            # A server ignores the end of its application's lifespan, which may have entered this one without `app`.
+            is_server = app is not None or callable(signal.getsignal(signal.SIGTERM))
+            if is_server and threading.current_thread() is threading.main_thread():
                 signal.raise_signal(signal.SIGTERM)
 
         thread = threading.Thread(target=_work, args=(worker, loop, end_block), name="totalorder-service", daemon=True)
@@ -331,14 +349,16 @@ class Service:
             timeout_s: As for `sync`.
 
         Returns:
-            The result, or None if the id is unknown or has expired.
+            The handler's result.
 
         Raises:
+            RequestUnknown: No request with this id has been applied or rejected, or the id has expired.
             EventRejected: The request was rejected. `get` has further errors.
         """
         found: Any = await self.get(self._database.own.requests.model, id, timeout_s=timeout_s)
         if found is None:
-            return None
+            remedy = "If it was sent and its id cannot have expired, repeat it with the same id"
+            raise RequestUnknown(f"{self!r} knows no request with the id {id!r:.250}", remedy=remedy)
         if isinstance(outcome := outcome_of(vars(found), found.digest), EventRejected):
             raise outcome
         return json.loads(outcome)
@@ -356,7 +376,8 @@ class Service:
 
         Args:
             topic: A topic that has a handler.
-            payload: It is published as JSON, or unchanged if it is `bytes`.
+            payload: It is published as JSON, or unchanged if it is `bytes`. None is a tombstone for a handler of
+                `bytes | None`.
             id: The request's id, of up to 200 characters. A repeated request takes effect once and gets the first
                 outcome, in any worker or region. By default, each call has a new id.
             key: The record's key. It selects the partition, and has no influence on the order.
@@ -367,7 +388,8 @@ class Service:
 
         Raises:
             EventRejected: The event was rejected.
-            RequestConflict: An earlier request with this id had another topic or payload.
+            RequestConflict: An earlier request with this id had another topic, or a payload that is not equal.
+            SettingsError: The handler would not get an equal payload, as with a secret. It was not published.
             OutcomeUnknown: The time is up or the service has stopped. The event may still take effect.
             LimitExceeded: Too many calls are waiting, or the event is too large. It was not published.
             BrokerUnavailable: The event could not be published.
@@ -376,29 +398,31 @@ class Service:
         worker = self._running_worker()
         if (handler := self._handlers.get(topic)) is None:
             raise SettingsError(f"{self!r} has no handler for the topic {topic!r}", remedy="Define one with on()")
-        request = Request(uuid4().hex if id is None else id, self._settings.keep_requests_s)
-        headers = [request.header(), *_trace_headers()]
-        value = _encoded(payload)
-        if not isinstance(key, str | bytes | None):
-            raise SettingsError(f"Invalid key: {key!r:.100}", remedy="Pass a text or bytes")
+        value = _value_for(handler, payload)
+        value_digest = value_digest_of(topic, payload, value)
+        request = Request(uuid4().hex if id is None else id, self._settings.keep_requests_s, value_digest)
+        headers = [*request.headers(), *_trace_headers()]
+        key = _encoded_key(key)
 
-        with worker.callers.waiting(request.id, len(value)) as caller:
+        with worker.callers.waiting(request.id, len(value or b"")) as caller:
             settle = partial(worker.callers.note_published, caller)
-            key = key.encode() if isinstance(key, str) else key
             worker.publisher.publish(Record(topic, key, value, headers, settle, lambda: not caller.outcome.cancelled()))
             row = await _await_row(worker, caller, request, timeout_s)
 
-        outcome = outcome_of(row, digest_of(topic, value))
+        digest = digest_of(topic, value)
+        if row["digest"] != digest and row["value_digest"] is None and not isinstance(payload, bytes):
+            digest = digest_of(topic, to_json(payload))  # as 0.11.0 has written it
+        outcome = outcome_of(row, digest, value_digest)
         if isinstance(outcome, EventRejected):
             raise outcome
-        return handler.result_from(outcome)
+        return handler.result_from(outcome, request.id)
 
 
 def _work(worker: Worker, loop: asyncio.AbstractEventLoop, end_block: Callable[[], None]) -> None:
     try:
         worker.run()
     except Exception as error:
-        LOG.error("the service has ended: %s", error, exc_info=not isinstance(error, Error))
+        log_failure(logging.ERROR, "the service has ended", error, has_trace=not isinstance(error, Error))
         if not loop.is_closed():
             loop.call_soon_threadsafe(end_block)
     except BaseException:  # noqa: S110 - a MemoryDomain has simulated a crash
@@ -433,9 +457,20 @@ async def _await_row(worker: Worker, caller: Caller, request: Request, timeout_s
     return found
 
 
-def _encoded(payload: object) -> bytes:
+def _encoded_key(key: object) -> bytes | None:
+    if isinstance(key, bytes | None):
+        return key
+    if isinstance(key, str):
+        with suppress(UnicodeEncodeError):
+            return key.encode()
+    raise SettingsError(f"Invalid key: {key!r:.100}", remedy="Pass bytes, or a text that is valid Unicode")
+
+
+def _value_for(handler: Handler, payload: object) -> bytes | None:
     try:
-        return payload if isinstance(payload, bytes) else to_json(payload)
+        return handler.value_for(payload)
+    except ValueChanged as changed:
+        raise SettingsError(changed.what, remedy=changed.remedy) from None
     except (ValueError, TypeError) as error:
         raise SettingsError(
             f"The payload cannot be written as JSON: {error}", remedy="Pass a model, or bytes"

@@ -8,13 +8,14 @@ from typing import Any, NoReturn, TypeVar
 from sqlalchemy import NestedTransaction, Select
 
 from totalorder.errors import Error, EventRejected
-from totalorder.service.handlers import to_json
+from totalorder.service.handlers import Handler
 from totalorder.service.outbox import encode_output
 from totalorder.service.rows import queries
 from totalorder.service.rows.plain import Plain, unavailable
 from totalorder.service.rows.tables import Stored, Table
 from totalorder.service.rows.workspace import Change, Rows, Workspace
-from totalorder.service.timers import timer_id
+from totalorder.service.timers import TimerId, timer_id
+from totalorder.service.values import check_own_reading, checked_json
 from totalorder.subscriber.event import Event
 
 Row = TypeVar("Row")
@@ -24,7 +25,7 @@ _MAX_TIME_MS = 253_370_764_799_999
 """The end of the year 9998. A producer can give a record any timestamp."""
 _UNKNOWN: Any = object()
 _new = object.__new__
-Effect = bytes | tuple[str, int | None]
+Effect = bytes | tuple[TimerId, int | None]
 """An encoded output, or a timer's id and its time, which is None if the timer is cancelled."""
 
 
@@ -172,11 +173,13 @@ class State:
 
         Args:
             name: The name of that handler.
-            key: Its payload, of up to 400 bytes as JSON. A timer replaces an earlier one with the same name and key.
+            key: Its payload, of up to 400 bytes as JSON. A timer replaces an earlier one with its name and an equal
+                key.
             at: The time, or how long after `time`. A naive time counts as UTC.
 
         Raises:
             EventRejected: The key is too long, or does not have the type that the handler takes.
+            Error: JSON would change the key, which has a secret or a field with a one-way alias.
         """
         if isinstance(at, timedelta):
             due_ms = self._time_ms() + _rounded_up_ms(at)
@@ -190,10 +193,12 @@ class State:
         """Remove the timer with this name and key, if there is one. It has the errors of `set_timer`."""
         self._effects.append((self._timer_id(name, key), None))
 
-    def _timer_id(self, name: str, key: object) -> str:
-        encoded = to_json(key)
+    def _timer_id(self, name: str, key: object) -> TimerId:
+        encoded = checked_json(key, "The timer's key", is_public=False)
         self._run.check_timer(name, encoded)
-        return timer_id(name, encoded)
+        if type(key) is not str:
+            check_own_reading(key, "The timer's key")
+        return timer_id(name, key, encoded)
 
     def publish(
         self,
@@ -213,9 +218,15 @@ class State:
 
         Raises:
             EventRejected: The event has more than 1,000,000 bytes.
+            Error: JSON would change the payload, which has a secret or a number that is not finite.
         """
-        self._run.check_output(topic)
-        value = payload if payload is None or isinstance(payload, bytes) else to_json(payload)
+        reader = self._run.check_output(topic)
+        if payload is None or isinstance(payload, bytes):
+            value = payload
+        else:
+            value = checked_json(payload, "The output", is_public=True)
+            if reader is not None:
+                reader.check_arrival(payload, value, "The output")
         self._effects.append(encode_output(topic, _as_bytes(key), value, _as_pairs(headers) if headers else ()))
 
     # --- the workspace ------------------------------------------------------------------------------------------------
@@ -319,8 +330,8 @@ class Run(ABC):
         """Raise an error unless a timer with this key could fire."""
 
     @abstractmethod
-    def check_output(self, topic: str) -> None:
-        """Raise an error unless the service may publish to this topic."""
+    def check_output(self, topic: str) -> Handler | None:
+        """Raise an error unless the service may publish to this topic. Returns its own handler of that topic."""
 
     @abstractmethod
     def next_id(self, state: State) -> int:

@@ -1,8 +1,12 @@
 """A service's timers. A timer is a row, and fires at the first tick in the order whose time has reached it.
 
 Handlers cannot read timers, so a batch writes them without loading any.
+
+A timer's id has the JSON of its key as the handler wrote it. Equal keys can have different JSON, so a timer is also
+found by the digest of its key's value. That is null if a worker of 0.11.0 has set the timer.
 """
 
+import json
 import re
 
 from sqlalchemy import Connection, func, select
@@ -12,11 +16,15 @@ from totalorder.service.own_tables import LAST_TIMER, Counters
 from totalorder.service.rows import statements
 from totalorder.service.rows.tables import Stored, Table
 from totalorder.service.rows.workspace import Workspace
+from totalorder.service.values import value_digest
 
 MAX_PER_TICK = 1_000
 """The others fire at the next tick. Replicas must agree on it, so it is part of the tick's format."""
 MAX_KEY_BYTES = 400
+_CHUNK = 5_000
 _NAME = re.compile(r"[\w.-]{1,64}", re.ASCII)
+_ONE_SPELLING = re.compile(rb'"[^-0-9]')
+"""A text that is no decimal or time. Such a key needs no digest."""
 
 
 def check_timer_name(name: object) -> None:
@@ -26,15 +34,37 @@ def check_timer_name(name: object) -> None:
         raise SettingsError(f"Invalid timer name: {name!r:.100}", remedy=remedy)
 
 
-def timer_id(name: str, key: bytes) -> str:
-    """Return the primary key of a timer whose own key is this JSON. Raises EventRejected."""
-    if len(key) > MAX_KEY_BYTES:
+class TimerId(str):
+    """The primary key of a timer that a handler sets or cancels. It also stands for the timers with an equal key."""
+
+    __slots__ = ("value_digest",)
+    value_digest: str
+
+
+def timer_id(name: str, key: object, encoded: bytes) -> TimerId:
+    """Return the primary key of a timer. `encoded` is the JSON of its own key. Raises EventRejected."""
+    if len(encoded) > MAX_KEY_BYTES:
         raise EventRejected(f"A timer's key has more than {MAX_KEY_BYTES} bytes", kind="ConstraintViolated")
-    return f"{name}:{key.decode()}"
+
+    timer = TimerId(f"{name}:{encoded.decode()}")
+    timer.value_digest = _digest_of(name, key, encoded)
+    return timer
+
+
+def _digest_of(name: str, key: object, encoded: bytes) -> str:
+    if _ONE_SPELLING.match(encoded):
+        return ""
+    return value_digest((name, key), b'["%s",%s]' % (name.encode(), encoded))
+
+
+def _digest_in(timer: str) -> str:
+    """Return the digest of a timer of which only the JSON is known."""
+    name, encoded = name_and_key(timer)
+    return _digest_of(name, json.loads(encoded), encoded)
 
 
 def name_and_key(timer: str) -> tuple[str, bytes]:
-    """Return the arguments of `timer_id`."""
+    """Return a timer's name, and the JSON of its key."""
     name, _, key = timer.partition(":")
     return name, key.encode()
 
@@ -59,28 +89,78 @@ class TimerLog:
         self._counters = counters.values
         self.changed: dict[str, Stored | None] = {}
         self.is_used = False
+        self._replaced: set[str] = set()
+        """The digests whose stored timers `write` must delete."""
+        self._by_digest: dict[str, list[str]] = {}
+        self._digest_by_id: dict[str, str] = {}
+        """These two have the timers that are due, or were set in this transaction."""
+        self._has_all_digests = False
 
     def put(self, timer: str, due_ms: int | None) -> None:
         """Set a timer, or remove it if the time is None."""
         self.is_used = True
+        digest = timer.value_digest if isinstance(timer, TimerId) else ""
+        timer = str(timer)
+        if digest:
+            for equal in self._by_digest.pop(digest, ()):
+                if self._digest_by_id[equal] == digest:
+                    self.changed[equal] = None
+            self._replaced.add(digest)
+            self._note(timer, digest)
+
         if due_ms is None:
             self.changed[timer] = None
         else:
             self._counters[LAST_TIMER] += 1
-            self.changed[timer] = {"id": timer, "due_ms": due_ms, "number": self._counters[LAST_TIMER]}
+            number = self._counters[LAST_TIMER]
+            self.changed[timer] = {"id": timer, "due_ms": due_ms, "number": number, "value_digest": digest}
 
     def due(self, time_ms: int) -> list[str]:
         """Return the timers of a tick, by their time, and then in the order in which they were set."""
         self.write()
         columns = self._table.sql.c
-        query = select(columns.id).where(columns.due_ms <= time_ms).order_by(columns.due_ms, columns.number)
-        return list(self._workspace.connection.scalars(query.limit(MAX_PER_TICK)))
+        query = select(columns.id, columns.value_digest).where(columns.due_ms <= time_ms)
+        query = query.order_by(columns.due_ms, columns.number).limit(MAX_PER_TICK)
+        found = self._workspace.connection.execute(query).all()
+
+        for timer, stored in found:
+            self._note(timer, _digest_in(timer) if stored is None else stored)
+        return [timer for timer, _ in found]
+
+    def _note(self, timer: str, digest: str) -> None:
+        if digest:
+            self._by_digest.setdefault(digest, []).append(timer)
+            self._digest_by_id[timer] = digest
 
     def write(self) -> None:
         """Write the changes."""
+        if self._replaced:
+            self._delete_equal()
+
         old = [{"id": timer} for timer in self.changed]
         new = [row for row in self.changed.values() if row is not None]
         self.changed.clear()
         for action, rows in (("delete", old), ("insert", new)):
             if rows:
                 statements.write(self._workspace.connection, self._table, action, (), rows, in_order=False)
+
+    def _delete_equal(self) -> None:
+        if not self._has_all_digests:
+            self._add_digests()
+
+        timers = self._table.sql
+        digests = list(self._replaced)
+        self._replaced.clear()
+        for start in range(0, len(digests), _CHUNK):
+            is_replaced = timers.c.value_digest.in_(digests[start : start + _CHUNK])
+            self._workspace.connection.execute(timers.delete().where(is_replaced))
+
+    def _add_digests(self) -> None:
+        """Complete the timers of 0.11.0. Its workers can set more of them until the last one has stopped."""
+        connection = self._workspace.connection
+        timers = self._table.sql
+        query = select(timers).where(timers.c.value_digest.is_(None)).limit(_CHUNK)
+        while rows := self._table.loaded(connection.execute(query).all()):
+            completed = [row | {"value_digest": _digest_in(row["id"])} for row in rows]
+            statements.write(connection, self._table, "update", ("value_digest",), completed, in_order=False)
+        self._has_all_digests = True

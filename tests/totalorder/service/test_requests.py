@@ -4,6 +4,7 @@ import asyncio
 import threading
 import time
 from dataclasses import dataclass
+from datetime import timedelta
 from decimal import Decimal
 
 import pytest
@@ -33,7 +34,9 @@ def test_a_request_takes_effect_once_through_any_worker_and_replica(domain, url,
                 with pytest.raises(to.RequestConflict, match="'p0' was used before"):
                     await service.submit("events", {"to": "ann", "amount": 2}, id="p0")
                 assert await service.get(Account, "ann") == Account("ann", 5)
-                assert (await service.result("p0"), await service.result("P0")) == (results[0], None)
+                assert await service.result("p0") == results[0]
+                with pytest.raises(to.RequestUnknown):
+                    await service.result("P0")
 
     asyncio.run(main())
 
@@ -81,11 +84,11 @@ def test_a_timeout_says_that_the_outcome_is_unknown_and_waiting_calls_are_bounde
     async def is_reported():
         with pytest.raises(to.OutcomeUnknown, match="Repeat it with the same id") as raised:
             await service.submit("events", PAYMENT, id="p", timeout_s=0.2)
-        return raised.value.id == "p" and "held at events (events[0]@0): AssertionError: a bug" in str(raised.value)
+        return raised.value.id == "p" and "The replica is held by an error" in str(raised.value)
 
     async def main():
         async with service.lifespan():
-            await async_wait_until(is_reported, "the timeout names the held event")
+            await async_wait_until(is_reported, "the timeout says that the replica is held")
             waiting = [asyncio.create_task(service.submit("events", PAYMENT, id="p")) for _ in range(2)]
             await asyncio.sleep(0)
             with pytest.raises(to.LimitExceeded, match="not published: 2 requests"):
@@ -105,27 +108,72 @@ def test_a_timeout_says_that_the_outcome_is_unknown_and_waiting_calls_are_bounde
         ({"payload": object()}, "cannot be written as JSON"),
         ({"payload": b"x" * 5_000_000}, "bytes"),
         *(({"id": bad}, "Invalid request id") for bad in ("", 5, "a" * 201, "a\n", "\ud800")),
-        ({"key": 5}, "Invalid key"),
+        *(({"key": bad}, "Invalid key") for bad in (5, "\ud800")),
     ],
 )
 def test_a_wrong_request_is_not_published(arguments, message, domain, url):
-    service = service_of(domain, url)
+    service = service_of(domain, url, max_waiting=2)
 
     async def main():
         async with service.lifespan():
-            with pytest.raises(to.Error, match=message):
-                await service.submit(**{"topic": "events", "payload": PAYMENT} | arguments)
+            for _ in range(2):  # it leaves no place among the waiting calls taken
+                with pytest.raises(to.Error, match=message):
+                    await service.submit(**{"topic": "events", "payload": PAYMENT} | arguments)
             assert await service.submit("events", PAYMENT) == 1
 
     asyncio.run(main())
 
 
-def request(domain, name, time_ms, keep_s=3_600):
-    domain.publish("events", PAYMENT, headers={"totalorder.request": f"{keep_s}:{name}"}, timestamp_ms=time_ms)
+def request(domain, name, time_ms, keep_s=3_600, *, is_submitted=False):
+    """Publish a request as 0.11.0 did, or as `submit` does."""
+    headers = {"totalorder.request": f"{keep_s}:{name}"} | (
+        {"totalorder.value_digest": "0" * 32} if is_submitted else {}
+    )
+    domain.publish("events", PAYMENT, headers=headers, timestamp_ms=time_ms)
+
+
+def known_ids(url):
+    return {name for (name,) in sql(url, "SELECT id FROM totalorder_ledger_requests")}
+
+
+@pytest.mark.parametrize("batch_size", [1, 1_000])
+@pytest.mark.parametrize("own_topic", [None, "ledger.own"])
+@pytest.mark.parametrize("is_submitted", [False, True])
+def test_a_clock_that_is_ahead_expires_no_id(is_submitted, own_topic, batch_size, domain, url):
+    now_ms = time.time_ns() // 1_000_000
+    ahead_ms = now_ms + 720 * HOUR_MS
+    request(domain, "first", now_ms, is_submitted=is_submitted)
+    for number in range(110):
+        request(domain, f"ahead{number}", ahead_ms)
+    if own_topic:
+        domain.publish(own_topic, {"v": 1, "service": "ledger", "kind": "tick"})
+    request(domain, "first", now_ms)
+    request(domain, "first", now_ms, is_submitted=True)
+    request(domain, "first", ahead_ms)
+    domain.run_until_idle(service_of(domain, url, batch_size=batch_size, own_topic=own_topic).run)
+    assert sql(url, "SELECT balance FROM accounts") == [(1 + 110,)]
+
+
+@on(*ALL)
+def test_ids_expire_by_the_brokers_clock(domain, url):
+    service = service_of(domain, url, own_topic="ledger.own", keep_requests_s=3_600)
+
+    async def pay(*names):
+        async with service.lifespan():
+            return [await service.submit("events", PAYMENT, id=name) for name in names]
+
+    assert asyncio.run(pay("first")) == [1]
+    domain.advance(timedelta(hours=2))
+    later = [f"later{number}" for number in range(110)]
+    for name in later:
+        request(domain, name, None, is_submitted=True)
+    domain.run_until_idle(service.run)
+    assert known_ids(url) == set(later)
+    assert asyncio.run(pay("first")) == [112]
 
 
 @pytest.mark.parametrize("batch_size", [1, 13, 1_000])
-def test_ids_expire_by_the_requests_times_and_one_wrong_clock_expires_none(batch_size, domain, url):
+def test_a_history_of_0_11_0_in_which_ids_have_expired_gives_the_same_rows(batch_size, domain, url):
     start_ms = 1_000 * HOUR_MS  # long before the replica's clock
     request(domain, "first", start_ms)
     request(domain, "ahead", start_ms + 9_000 * HOUR_MS)
@@ -133,13 +181,13 @@ def test_ids_expire_by_the_requests_times_and_one_wrong_clock_expires_none(batch
     for number in range(1, 111):
         request(domain, f"later{number}", start_ms + number * 36_000)
         if number in (90, 110):
-            request(domain, "first", start_ms)
+            request(domain, "first", start_ms + number * 36_000)
     domain.publish("events", PAYMENT, headers={"totalorder.request": "no id"})
+    request(domain, "later20", start_ms + 110 * 36_000, is_submitted=True)
     domain.run_until_idle(service_of(domain, url, batch_size=batch_size).run)
 
     assert sql(url, "SELECT balance FROM accounts") == [(2 + 110 + 1,)]
-    known = {name for (name,) in sql(url, "SELECT id FROM totalorder_ledger_requests")}
-    assert known == {"first", "ahead", *(f"later{number}" for number in range(11, 111))}
+    assert known_ids(url) == {"first", "ahead", *(f"later{number}" for number in range(11, 111))}
 
 
 def test_a_caller_does_not_get_the_result_of_an_id_that_expires_before_its_event(domain, url):

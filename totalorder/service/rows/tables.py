@@ -3,6 +3,8 @@
 import dataclasses
 import math
 from collections.abc import Callable, Iterable, Sequence
+from copy import deepcopy
+from functools import partial
 from typing import Any, NamedTuple, NoReturn
 from zlib import crc32
 
@@ -212,12 +214,13 @@ def _check_defaults(model: type, name: str, column: Column[Any]) -> None:
 
 
 def _default_of(column: Column[Any]) -> Callable[[], object] | None:
-    """Return a function that gives the column's default, if that is a constant."""
+    """Return a function that gives the column's default, if that is a constant. No two rows share a list."""
     default = column.default
     if not isinstance(default, ColumnDefault):
         return None
     if default.is_scalar:
-        return lambda: default.arg
+        is_mutable = isinstance(default.arg, list | dict | tuple | bytearray)
+        return partial(deepcopy, default.arg) if is_mutable else lambda: default.arg
     factory = getattr(default.arg, "__wrapped__", None)
     return factory if default.is_callable and factory in _EMPTY_FACTORIES else None
 

@@ -22,7 +22,7 @@ class Record(NamedTuple):
 
     topic: str
     key: bytes | None
-    value: bytes
+    value: bytes | None
     headers: list[tuple[str, bytes]]
     settle: Callable[[Error | None], None]
     is_wanted: Callable[[], bool]
@@ -90,7 +90,7 @@ class Publisher:
         if isinstance(error, Error):
             return error
         if refusal_of(error) == "too_large":
-            what = f"Kafka does not accept an event of {len(record.value):,} bytes in {record.topic}"
+            what = f"Kafka does not accept an event of {len(record.value or b''):,} bytes in {record.topic}"
             return LimitExceeded(what, remedy="Send less, or raise max.message.bytes and max.request.size")
         return BrokerUnavailable(
             f"The event was not published to {record.topic} at {self._servers}: {type(error).__name__}",

@@ -1,4 +1,4 @@
-"""Publishes a tick when a timer is due, so that it fires although all topics are idle.
+"""Publishes a tick when a timer is due, so that it fires although all topics are idle. So too for a request's id.
 
 Only the tick's timestamp decides what fires, and the broker sets it. A wrong clock therefore causes at most an
 unnecessary tick, whose acknowledgement then tells the broker's time.
@@ -37,6 +37,7 @@ class Ticker(Chore):
         self._memory = memory_broker(settings.brokers()[0])
 
         self._due_ms: int | None = None
+        self._expiry_ms = 0
         self._applied_ms = 0
         self._sent_ms = 0
         """The broker's time of the last tick, or 0 if there was none."""
@@ -49,15 +50,21 @@ class Ticker(Chore):
             self._due_ms = due_ms
             self._woken.set()
 
+    def note_expiry(self, expiry_ms: int) -> None:
+        """Note the time at which a tick would delete a request's id, or 0 if there is none."""
+        if expiry_ms != self._expiry_ms:
+            self._expiry_ms = expiry_ms
+            self._woken.set()
+
     def note_applied(self, tick_ms: int) -> None:
-        """Note that one of this replica's ticks has come back. Call `note_due` first."""
+        """Note that one of this replica's ticks has come back. Call the other two first."""
         self._applied_ms = max(self._applied_ms, tick_ms)
         self._note_success()
         self._woken.set()
 
     def _step(self) -> float | None:
         is_back = self._applied_ms >= self._sent_ms
-        due_ms = self._due_ms
+        due_ms = min((ms for ms in (self._due_ms, self._expiry_ms or None) if ms is not None), default=None)
         since_s = time.monotonic() - self._sent_at
         if due_ms is None:
             self._note_success()
