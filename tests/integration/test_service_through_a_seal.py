@@ -64,7 +64,8 @@ class Regions(ExitStack):
 
     def start_export(self, home):
         where = {"federation": str(self._file(home)), "home": home, "bootstrap_servers": self.servers[home]}
-        settings = ExportSettings(id="export", topics=("events",), to="ordered", start_timeout_s=BOUND_S, **where)
+        where |= {"id": f"export-{home}", "standby": True, "start_timeout_s": BOUND_S}
+        settings = ExportSettings(topics=("events",), to="ordered", **where)
         running = self.exports[home] = Running(Export(settings, "earliest"))
         self.callback(running.join)
         self.callback(running.export.stop)
@@ -76,7 +77,7 @@ class Regions(ExitStack):
     def start_service(self, home, replica=None, **options):
         replica = replica or home
         options |= {"domain": f"bank-{home}", "bootstrap_servers": self.servers[home], "replica": replica}
-        options |= {"export": "export", "topics": ["ordered"], "models": ledger.Base, "create_tables": True}
+        options |= {"export": f"export-{home}", "topics": ["ordered"], "models": ledger.Base, "create_tables": True}
         options |= {"outputs": ["out"], "output_site": to.Federation.load(self._file(home)).site("eu")}
         service = to.Service("ledger", database=f"sqlite:///{self._folder}/{replica}.db", **options)
         service.on("events")(deposit)

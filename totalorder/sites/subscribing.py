@@ -50,7 +50,7 @@ class FederationSubscriptionSource(FederationSource, StandbySource):
         check_name(options.id, self.name)
         if len(options.id) > _MAX_ID_CHARS:
             raise SettingsError(f"Subscriber id too long: the limit is {_MAX_ID_CHARS} characters with federation=")
-        self._check_point("start", options.start, "saved", "now", "earliest")
+        self._check_point("start", options.start, "saved", "now", "earliest", "complete")
         self._check_point("initial", options.initial, *INITIAL_WORDS)
         self._nonce, self.subscription = options.nonce, Subscription(self.stream, options)
         self._drain_ms: int | None = None

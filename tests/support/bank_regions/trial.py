@@ -96,8 +96,8 @@ class Trial:
     def _database(self, region):
         return self._logs / f"{region}.db"
 
-    def _launch_bank(self, region, *, is_regional=True):
-        settings = {"KAFKA_SERVERS": self.regions.servers(region), "DOMAIN": region}
+    def _launch_bank(self, region, *, is_regional=True, initial="earliest"):
+        settings = {"KAFKA_SERVERS": self.regions.servers(region), "DOMAIN": region, "INITIAL": initial}
         settings["DATABASE_URL"] = f"sqlite+aiosqlite:///{self._database(region)}"
         if is_regional:
             settings |= {"SUBSCRIBER_ID": f"ledger-{region}", "TOPICS": ORDERED, "EXPORT": export_id(region)}
@@ -197,7 +197,7 @@ class Trial:
 
         self._start_exports(first, region, flags_of=start_flags)
         for at in (first, region):
-            self._launch_bank(at)
+            self._launch_bank(at, initial="stored:ledger")
         self._open(first)
         self.clients.start()
         self._rejoin(region)
@@ -216,7 +216,7 @@ class Trial:
         start = f"--start=stored:ledger-{peer}", f"--database={self._database(region)}"
         self._export_once(region, f"--catch-up-from={peer}", *start)
         self._start_exports(region)
-        self._launch_bank(region)
+        self._launch_bank(region, initial=f"stored:ledger-{peer}")
         self._rejoin(region)
 
     def kill_export(self, region):

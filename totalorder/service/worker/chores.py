@@ -59,19 +59,17 @@ class Chores:
         if self._ticker is not None:
             if batch.timers.is_used:
                 self._ticker.note_due(batch.next_due_ms)
+            if batch.expiry_ms is not None:
+                self._ticker.note_expiry(batch.expiry_ms)
             if batch.own_tick_ms:
                 self._ticker.note_applied(batch.own_tick_ms)
         if self._outputs is not None:
             self._outputs.note_outputs(batch.counters.values[LAST_OUTPUT], batch.counters.values[FIRST_OUTPUT_MS])
 
-    def check_room(self) -> None:
-        """Raise OutboxFull if no further event may be applied now."""
-        if self._outputs is not None:
-            self._outputs.check_room()
-
     def admit(self, events: EventBatch[Event]) -> EventBatch[Event]:
         """Return the first events that may be applied now, and at least one. Raises MustWait."""
-        self.check_room()
+        if self._outputs is not None:
+            self._outputs.check_room()
         return events if self._gate is None else self._gate.admit(events)
 
     def trim(self) -> None:

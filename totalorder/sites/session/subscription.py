@@ -22,7 +22,7 @@ from totalorder.sites.core.position import AFTER_ALL, FederationPosition
 from totalorder.sites.core.saved import MergeProgress, Reservation, Saved, SiteRead, current, position_unknown
 from totalorder.sites.core.schedule import Phase, Schedule, Topics, all_topics, remaining
 from totalorder.sites.session.directory import RETRY_S, WAIT_S
-from totalorder.sites.session.first_start import locate_start
+from totalorder.sites.session.first_start import check_added_topics, locate_start
 from totalorder.sites.session.moving_home import MovingOwnership
 from totalorder.sites.session.ownership import FixedOwnership, Ownership
 from totalorder.sites.session.store import StoredPosition
@@ -145,6 +145,7 @@ class Subscription:
             self._directory.connect(sites, timeout_s)
 
         position = self._position = self._with_new_sites(position, topics, progress if resumes else None)
+        check_added_topics(self.stream, self.topics, topics)
         self.stream.begin(position, self._schedule)
         if resumes and self._passed_ms:
             self.stream.merge.pass_over(self._passed_ms)
