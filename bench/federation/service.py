@@ -83,7 +83,8 @@ def main() -> None:
         connection.execute("CREATE TABLE IF NOT EXISTS events (key)")
 
     store = to.SqlitePositions(link.spec["database"])
-    with to.Subscriber(link.spec["topics"], live=True, positions=store, **link.spec["options"]) as subscriber:
+    start: dict[str, Any] = {"initial": "now"} if "initial" in inspect.signature(to.Subscriber).parameters else {}
+    with to.Subscriber(link.spec["topics"], live=True, positions=store, **start | link.spec["options"]) as subscriber:
         service = _Service(link, subscriber)
         threading.Thread(target=service.serve_commands, daemon=True).start()
         link.report(is_ready=True)

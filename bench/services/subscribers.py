@@ -17,7 +17,7 @@ def serve(task: Task, meter: Meter) -> None:
     with ExitStack() as stack:
         store, handler = _store_and_handler(stack, task, meter)
         options = {"id": task.id, "domain": task.domain, "bootstrap_servers": task.servers, "positions": store}
-        options |= {"live": True, "start_timeout_s": _START_S}
+        options |= {"live": True, "initial": "now", "start_timeout_s": _START_S}
         if task.service.is_async:
             asyncio.run(_serve_async(task, meter, handler, options))
         else:

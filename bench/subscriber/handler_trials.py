@@ -51,7 +51,7 @@ def measure(trial: Trial, topics: Sequence[str], given: Mapping[str, Any], url: 
         from totalorder.subscriber.positions.sqlalchemy import SqlAlchemyPositions
 
         engine = create_engine(url.replace("postgresql:", "postgresql+psycopg:"), pool_size=17)
-        settings["positions"] = SqlAlchemyPositions(engine)
+        settings["positions"] = SqlAlchemyPositions(engine, adopt=True)  # The trials share the database.
     elif trial.concurrency is None:
         settings["save_interval_s"] = 1.0  # A concurrent run does not save every acknowledgement either.
     gc.freeze()  # Excludes imported objects from collections, as the other benchmarks' receivers do.
