@@ -2,10 +2,14 @@
 
 from collections.abc import Collection, Mapping
 from datetime import UTC, datetime
+from itertools import product
+from typing import Literal
 
 from totalorder.cdc.assembly.progress import ANY_TIME
-from totalorder.cdc.errors import RESYNC
+from totalorder.cdc.assembly.records import topic_of
+from totalorder.cdc.errors import NEW_SNAPSHOT, RESYNC
 from totalorder.errors import EventsLost, HistoryLost, SettingsError
+from totalorder.kafka.transport import Partition, Transport
 from totalorder.subscriber.start import Start, ms_of
 
 _EXAMPLE = "Give a time just before the new snapshot started, with its zone, such as 2026-05-04T09:30:00Z"
@@ -36,12 +40,18 @@ class Resync:
         prefixes: The stream's connectors.
         times: The argument `resync`.
         skip: The argument `skip`.
-        is_required: Whether a new id needs a snapshot.
+        is_required: The argument `require_snapshot`.
         has_events: Whether the stream has ordinary topics.
     """
 
     def __init__(
-        self, prefixes: Collection[str], times: object, skip: Collection[str], *, is_required: bool, has_events: bool
+        self,
+        prefixes: Collection[str],
+        times: object,
+        skip: Collection[str],
+        *,
+        is_required: bool | None,
+        has_events: bool,
     ) -> None:
         given = times if isinstance(times, Mapping) else dict.fromkeys(() if times is None else prefixes, times)
         if unknown := [prefix for prefix in given if prefix not in prefixes]:
@@ -51,8 +61,31 @@ class Resync:
             raise SettingsError(
                 "resync needs a snapshot, but skip discards them all", remedy=f"Remove {skipped[0]}:snapshot from skip"
             )
-        self._required = [prefix for prefix in prefixes if is_required and f"{prefix}:snapshot" not in skip]
+        wanting = [prefix for prefix in prefixes if f"{prefix}:snapshot" not in skip]
+        self._required = wanting if is_required else []
+        self._accepts_partial = is_required is False or not wanting
+        self._needing_history = [prefix for prefix in wanting if is_required is None and prefix not in given]
         self._prefixes, self._has_events = prefixes, has_events
+
+    def first_start(self, transport: Transport) -> Literal["earliest", "complete"]:
+        """Return where a stream without a cursor starts. Raises EventsLost if it would lack the first snapshot.
+
+        "complete" checks what the domain has ordered. The offsets also show what expired before the domain began.
+        """
+        for prefix, name in product(self._needing_history, ("notification", "transaction")):
+            topic = topic_of(prefix, name)
+            if transport.partitions(topic) and any(transport.beginning_offsets([Partition(topic, 0)]).values()):
+                raise EventsLost(f"History is incomplete: Kafka has deleted the first records of {topic}")
+        return "complete" if self._needing_history else "earliest"
+
+    def advise_new(self, lost: EventsLost) -> EventsLost:
+        """Return the refusal of a stream without a cursor, with its remedy."""
+        remedy = (
+            f"To get every row, note the time, {NEW_SNAPSHOT}. Then start with require_snapshot=True, which also finds "
+            "a newer snapshot that Kafka already has (for an export, --resync TIME). To get only the remaining "
+            "changes, pass require_snapshot=False (--start earliest)"
+        )
+        return EventsLost(lost.what, remedy=remedy, gone=lost.gone)
 
     def advise(self, lost: EventsLost | HistoryLost) -> EventsLost | HistoryLost:
         """Return the error with a remedy for a stream of transactions, which refuses those for a Subscriber."""
@@ -80,7 +113,7 @@ class Resync:
         if len(self._new(marks)) == len(self._prefixes):
             return min(self.times.values())
         is_waiting = all(marks.get(f"awaits/{prefix}") == ANY_TIME for prefix in self._prefixes)
-        return "earliest" if is_waiting and not (self._required or self.times) else None
+        return "earliest" if is_waiting and self._accepts_partial and not self.times else None
 
     def marks(self, saved: Mapping[str, int]) -> Mapping[str, int]:
         """Return the marks to start with."""

@@ -15,6 +15,7 @@ from totalorder.cdc.assembly.choice import Choice
 from totalorder.cdc.assembly.records import Deserializer
 from totalorder.cdc.assembly.spill import Spill
 from totalorder.cdc.changes import Transaction
+from totalorder.cdc.chosen import check_none_added, with_choices
 from totalorder.cdc.cursor import Cursor
 from totalorder.cdc.cursor_store import KafkaCursors, SqlCursors
 from totalorder.cdc.resync import Resync
@@ -83,7 +84,9 @@ class Transactions:
         skip: The ids of transactions or records to discard, as errors name them. Each is logged when it is discarded.
         resync: Discard all transactions up to the first complete snapshot that started at or after this time. It has
             no effect once that snapshot is acknowledged. For only some connectors, map their prefixes to times.
-        require_snapshot: Whether a new id discards transactions until it has a complete snapshot.
+        require_snapshot: How a stream starts without a cursor. By default, it is refused if Kafka has deleted any of
+            the history. True discards transactions until there is a complete snapshot. False delivers whatever Kafka
+            still has, so rows may be missing.
         deserializer: A function from an Event to its value as a dict, if the connector does not write JSON. Ordinary
             events are then TypedEvents.
         key_deserializer: The same for keys. It is required with `deserializer`.
@@ -94,8 +97,9 @@ class Transactions:
             those that omit or reorder events (docs/reference/options.md).
 
     Raises:
-        SettingsError: An argument is invalid, a topic is compacted, or the transaction or notification topic has
-            several partitions. Subscriber lists the other errors.
+        SettingsError: An argument is invalid, a topic is compacted, the transaction or notification topic has several
+            partitions, or tables were added to a cursor without `resync`.
+        EventsLost: Kafka has deleted records that the stream needs. Subscriber lists the other errors.
     """
 
     _keeps_records = False
@@ -113,7 +117,7 @@ class Transactions:
         positions: PositionStore | None = None,
         skip: Iterable[str] = (),
         resync: datetime | Mapping[str, datetime] | None = None,
-        require_snapshot: bool = False,
+        require_snapshot: bool | None = None,
         deserializer: Deserializer | None = None,
         key_deserializer: Deserializer | None = None,
         max_memory_bytes: int = MAX_MEMORY_BYTES,
@@ -126,6 +130,7 @@ class Transactions:
         self._choices = {prefix: self._new_choice(chosen, exclude) for prefix, chosen in self._tables.items()}
         self._resync = Resync(self._tables, resync, skip, is_required=require_snapshot, has_events=bool(also))
         self._start, self._deserializer = start, deserializer
+        self._skip = skip
         _check_arguments(start, deserializer, key_deserializer)
         options = _checked_options(options, start)
         check_positions(positions)
@@ -139,6 +144,8 @@ class Transactions:
         try:
             subscriber = CursorSubscriber(topics, self._find_start, id=id, domain=domain, nonce=nonce, **options)
         except (EventsLost, HistoryLost) as lost:
+            if self._loaded is None and isinstance(lost, EventsLost):
+                raise self._resync.advise_new(lost) from None
             raise self._resync.advise(lost) from None
         self._started = subscriber  # the name under which SubscriberCollector finds it
         self._internals = StreamInternals(subscriber)
@@ -148,7 +155,7 @@ class Transactions:
         except BaseException:
             subscriber.__exit__(Error, Error(""), None)
             raise
-        marks = self._resync.marks(first.marks)
+        marks = with_choices(self._resync.marks(first.marks), self._choices)
         self._saved = Cursor(position=first.position, marks=marks)
         self._partition_counts: dict[str, tuple[float, int]] = {}
         resyncing = self._resync.unfinished(first.marks)
@@ -198,7 +205,7 @@ class Transactions:
         """Return the store that `ack` writes to with `within`."""
         return None if positions is None else SqlCursors(positions, id=id, domain=domain, nonce=nonce)
 
-    def _find_start(self, transport: Transport) -> Start:
+    def _find_start(self, transport: Transport) -> Start | Literal["complete"]:
         if problems := list(topic_problems(transport, self._tables)):
             raise SettingsError("Unsuitable topics for change data capture", remedy=". ".join(problems))
         if self._store is not None:
@@ -208,12 +215,20 @@ class Transactions:
             self._loaded = self._kafka.load(transport)
         if isinstance(self._start, Cursor):
             self._loaded = self._start
-        return "earliest" if self._loaded is None else self._resync.start(self._loaded.marks) or self._loaded.position
+        if self._loaded is None:
+            return self._resync.first_start(transport)
+
+        marks = self._resync.marks(self._loaded.marks)
+        for prefix, choice in self._choices.items():
+            if not marks.get(f"awaits/{prefix}") and f"{prefix}:tables" not in self._skip:
+                check_none_added(marks, prefix, choice)
+        return self._resync.start(self._loaded.marks) or self._loaded.position
 
     def _claim(self) -> Cursor:
         """Return where this process started, with everything that previous ones have delivered."""
         subscriber = self._started
-        start = self._loaded or Cursor(position=subscriber.position, marks=self._resync.first_marks())
+        first_marks = with_choices(self._resync.first_marks(), self._choices)
+        start = self._loaded or Cursor(position=subscriber.position, marks=first_marks)
         is_moved = self._loaded is not None and self._resync.start(start.marks) is not None
         position = subscriber.position if is_moved else start.position  # it is saved only with the marks of the resync
         if self._store is not None:

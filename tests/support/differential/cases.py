@@ -162,7 +162,20 @@ KNOWN = [
         "widened",
         "CREATE TABLE t (id int PRIMARY KEY, v numeric(8,2))",
         after=(Ddl("ALTER TABLE t ALTER v TYPE numeric(10,4)", is_late=True), "INSERT INTO t VALUES (1, 1.2345)"),
-        stops=("would alter the value '1.2345'",),
+        stops=("would alter a value",),
+    ),
+    Case(
+        "rewritten",
+        "CREATE TABLE t (id int PRIMARY KEY, v int)",
+        ("INSERT INTO t VALUES (1, 5)",),
+        after=(Ddl("ALTER TABLE t ALTER v TYPE bigint USING v * 100"), "INSERT INTO t VALUES (2, 700)"),
+        stops=("has changed from int32 to int64",),
+    ),
+    Case(
+        "numeric_matrix",
+        "CREATE TABLE t (id int PRIMARY KEY, v int[])",
+        after=("INSERT INTO t VALUES (1, '{{1,2},{3,4}}')",),
+        stops=("only nulls",) * 2,
     ),
     Case(
         "omitted",

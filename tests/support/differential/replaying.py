@@ -23,6 +23,7 @@ class Operator:
         self._url, self._connection, self._case, self._random = url, connection, case, Random(case.name)
         self._records, self._point, self._foreign_keys = [], (None, {}), True
         self._late, self._excluded, self.stops = [], [], []
+        self._skip = []
         execute(connection, case, f"CREATE SCHEMA {case.name}; {case.schema}")
 
     def replay(self, run):
@@ -52,7 +53,8 @@ class Operator:
         resync = Resync({prefix: ["*"]}, time, (), is_required=False, has_events=False)
         with connected(self._url, foreign_keys=self._foreign_keys) as target:
             target.prepare()
-            coverage = Coverage(target, [f"{self._case.name}.{name}" for name in self._case.tables], (), self._excluded)
+            names = [f"{self._case.name}.{name}" for name in self._case.tables]
+            coverage = Coverage(target, names, (), self._excluded, self._skip)
             assembler = assembler_for({prefix: coverage}, resync.marks(marks), resyncing=resync.unfinished(marks))
             at = 0 if last is None else last.g
             while True:
@@ -86,6 +88,11 @@ class Operator:
         assert f"{case.name}." in error.what, "an error must name its table"
         if self._late and re.match(r"Add it|Create it|Give the .* the source's type", remedy):
             self._catch_up()
+        elif found := re.search(r"--skip (\S+:types)", remedy):
+            assert re.search("'(narrow|v)'", error.what), "only these columns get a new type"
+            if "rewritten" in case.name:
+                return False
+            self._skip.append(found[1])
         elif run.identities and (found := re.search(r"IDENTITY is FULL, give .* run (ALTER TABLE .*? FULL)", remedy)):
             execute(self._connection, case, found[1])
         elif found := re.search(r"--exclude-column (\S+)", remedy):

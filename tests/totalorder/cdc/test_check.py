@@ -1,5 +1,6 @@
 """`totalorder cdc check`."""
 
+import io
 import json
 import sqlite3
 from contextlib import closing
@@ -107,6 +108,18 @@ def test_settings_are_read_from_both_forms_of_the_rest_api():
             parse_settings(text, "f")
 
 
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-be", "utf-32"])
+@pytest.mark.parametrize("name", ["file", "-"])
+def test_json_in_any_unicode_encoding_is_read_as_json(tmp_path, capsys, monkeypatch, encoding, name):
+    content = '{"topic.prefix": "shop",}'.encode(encoding)
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(content)))
+    (tmp_path / "file").write_bytes(content)
+    with pytest.raises(SystemExit, match="2"):
+        main(["cdc", "check", "--connector", name])
+    assert f"Invalid JSON in {name}" in capsys.readouterr().err
+
+
 @pytest.mark.broker
 @pytest.mark.slow
 def test_the_command_checks_settings_topics_records_and_the_target(broker, kafka_admin, unique_name, tmp_path, capsys):
@@ -114,7 +127,7 @@ def test_the_command_checks_settings_topics_records_and_the_target(broker, kafka
     (tmp_path / "connector").write_text(json.dumps(settings(name)))
     with pytest.raises(SystemExit, match="2"):
         main(["cdc", "check", "--connector", str(tmp_path / "worker")])
-    assert "Check --connector" in capsys.readouterr().err
+    assert "Cannot read the connector's settings" in capsys.readouterr().err
     (tmp_path / "worker").write_text(WORKER)
 
     def check(*words):

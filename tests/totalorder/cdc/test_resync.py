@@ -1,5 +1,7 @@
 """The assembler when LSNs go back, when the first snapshot is gone, and during a resync."""
 
+import re
+from contextlib import nullcontext
 from random import Random
 
 import pytest
@@ -11,7 +13,10 @@ from debezium.scripted import Script, contents
 
 from totalorder.cdc import IncompleteTransaction, Transaction
 from totalorder.cdc.assembly import backlog
+from totalorder.cdc.assembly.choice import Choice
+from totalorder.cdc.chosen import check_none_added, with_choices
 from totalorder.cdc.resync import Resync
+from totalorder.errors import SettingsError
 
 TABLES = {"shop": ["public.a"]}
 NEW_ID = Resync(TABLES, None, (), is_required=True, has_events=False).first_marks()
@@ -167,3 +172,32 @@ def test_a_new_cluster_is_followed_exactly_through_crashes_of_the_connector(seed
     while found := next(resynced(events, tables, time, point=point, random=random), None):
         items, point = [*items, found[0]], found[1]
     check(commits, tables["shop"], items)
+
+
+@pytest.mark.parametrize("tables", [TABLES, {"shop": ["*"]}])
+def test_a_rewritten_table_stops_delivery_until_a_resync_or_a_confirmation(source, tables):
+    records = source.snapshot(a=[1]) + inserts(source, [2]) + source.insert(totalorder_rewrites=[1], a=[3])
+    with pytest.raises(IncompleteTransaction, match=r"shop:102 has rewritten a table.*--resync TIME") as raised:
+        assembled(events_of(records), tables)
+    assert contents(assembled(events_of(records), tables, skip=[raised.value.id])) == {"a": [1, 2, 3]}
+    time = source.now()
+    assert contents(repaired(events_of(records + source.snapshot(a=[100])), tables, time)) == {"a": [100]}
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "added"),
+    [
+        (Choice(["public.a"]), Choice(["public.a", "public.b"]), "public.b"),
+        (Choice(["public.a"]), Choice(["*"]), "*"),
+        (Choice(["*"], ["public.b"]), Choice(["*"]), "public.b"),
+        (Choice(["*"], ["public.b*"]), Choice(["public.b"]), "public.b"),
+        (Choice(["*"], ["public.b"]), Choice(["*"], ["public.b*"]), None),
+        (Choice(["*"], ["public.b"]), Choice(["public.a"]), None),
+        (Choice(["public.a", "public.b"]), Choice(["public.b"]), None),
+    ],
+)
+def test_a_cursor_refuses_tables_that_it_has_not_covered(old, new, added):
+    marks = with_choices({}, {"shop": old})
+    check_none_added({}, "shop", new)
+    with pytest.raises(SettingsError, match=re.escape(f"without {added} of shop")) if added else nullcontext():
+        check_none_added(marks, "shop", new)

@@ -200,6 +200,58 @@ def test_a_resync_passes_deleted_records_and_continues_without_its_argument(sour
         assert contents(items + take(stream, 1)) == {"parent": [1, 2, 3], "child": [4, 5]}
 
 
+@pytest.mark.parametrize("expired", ["records", "stamps"])
+def test_a_new_id_is_refused_after_the_snapshot_has_expired(source, expired):
+    script, tables = Script(source.connector), {source.name: [model.PARENT]}
+    source.send(script.snapshot(parent=[1]) + script.insert(parent=[2]))
+    with source.stream(id="early", tables=tables) as stream:
+        assert contents(take(stream, 2)) == {"parent": [1, 2]}
+    delete_records(source.servers, source.topics if expired == "records" else [f"{source.name}.stamps"])
+    source.send(script.insert(parent=[3]))
+
+    for start in ("saved", "earliest"):
+        with pytest.raises(
+            to.EventsLost, match=r"History is incomplete.*require_snapshot=True.*require_snapshot=False"
+        ):
+            source.stream(tables=tables, start=start).close()
+    with source.stream(id="changes", tables=tables, require_snapshot=False) as stream:
+        assert contents(take(stream, 1)) == {"parent": [3]}
+
+    with source.stream(tables=tables, require_snapshot=True) as stream:
+        assert poll_until(stream, lambda _: f"sent/{source.name}" in stream.cursor.marks) == []
+    source.send(script.snapshot(parent=[1, 2, 3]) + script.insert(parent=[4]))
+    with source.stream(tables=tables) as stream:  # The wait continues without the argument.
+        items = take(stream, 2)
+    assert (items[0].is_snapshot, contents(items)) == (True, {"parent": [1, 2, 3, 4]})
+
+
+@pytest.mark.parametrize("remedy", ["resync", "skip"])
+def test_an_added_table_is_refused_until_a_resync_or_a_confirmation(source, remedy):
+    script, both = Script(source.connector), {source.name: [model.PARENT, model.CHILD]}
+    source.send(script.insert(parent=[1], child=[2] * (remedy == "resync")))
+    with source.stream(tables={source.name: [model.PARENT]}) as stream:
+        stream.ack(take(stream, 1))
+    with pytest.raises(to.SettingsError, match=rf"without public\.child .*--resync.*--skip {source.name}:tables"):
+        source.stream(tables=both).close()
+
+    given = {"resync": datetime.now(UTC)} if remedy == "resync" else {"skip": [f"{source.name}:tables"]}
+    source.connector.now_ms = round(datetime.now(UTC).timestamp() * 1000)
+    source.send(script.snapshot(parent=[1], child=[2]) * (remedy == "resync") + script.insert(child=[3]))
+    with source.stream(tables=both, **given) as stream:
+        stream.ack(items := take(stream, 1 + (remedy == "resync")))
+    source.send(script.insert(child=[4]))
+    with source.stream(tables=both) as stream:
+        assert contents(items + take(stream, 1))["child"] == [2] * (remedy == "resync") + [3, 4]
+
+
+def test_a_new_id_is_refused_if_the_snapshot_expired_before_the_domain_began(source, unique_name):
+    script = Script(source.connector)
+    source.send(script.snapshot(parent=[1]))
+    delete_records(source.servers, source.topics)
+    with pytest.raises(to.EventsLost, match=r"History is incomplete.*\.notification"):
+        source.stream(domain=unique_name("later"), start_timeout_s=1)
+
+
 @pytest.mark.parametrize("live", [False, True])
 def test_a_cursor_of_the_last_release_continues_under_a_wildcard(source, live):
     script = Script(source.connector)

@@ -22,25 +22,27 @@ class Choice:
     """The chosen tables. A replica overrides the methods, because it knows a catalog.
 
     Attributes:
+        given: The names as the user has given them.
         listed: The names without `*`. They are chosen even if `exclude` matches them.
         wildcards: The other names.
         refuses_copies: Whether a snapshot stops if one table repeats the rows of others.
     """
 
     def __init__(self, names: Sequence[str], exclude: Sequence[str] = ()) -> None:
-        self.names, self._exclude = names, exclude
+        self.names = self.given = names
+        self.exclude = exclude
         self.listed = [name for name in names if "*" not in name]
         self.wildcards = [name for name in names if "*" in name]
         self.refuses_copies = bool(self.wildcards)
 
     def pattern(self, prefix: str) -> str:
         """Return a regular expression for the topics of the wildcards. A table's topic has a schema and a name."""
-        others = f"(?!(?:{_topics_like(self._exclude)})$)" if self._exclude else ""
+        others = f"(?!(?:{_topics_like(self.exclude)})$)" if self.exclude else ""
         return rf"{re.escape(topic_of(prefix, ''))}(?=.+\.){others}(?:{_topics_like(self.wildcards)})"
 
     def wants(self, table: str) -> bool:
         """Return whether to collect the rows of a table that is not listed."""
-        return matches(table, self.wildcards) and not matches(table, self._exclude)
+        return matches(table, self.wildcards) and not matches(table, self.exclude)
 
     def admit(self, tables: Sequence[str], id: str) -> None:  # noqa: A002
         """Raise an Error if the first rows of these tables, which are in transaction `id`, must not be delivered."""

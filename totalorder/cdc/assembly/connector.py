@@ -8,7 +8,7 @@ from totalorder.cdc.assembly.backlog import Backlog
 from totalorder.cdc.assembly.choice import Choice
 from totalorder.cdc.assembly.pending import Pending
 from totalorder.cdc.assembly.progress import ConnectorProgress
-from totalorder.cdc.assembly.records import Boundary, Notification, topic_of
+from totalorder.cdc.assembly.records import REWRITES, Boundary, Notification, topic_of
 from totalorder.cdc.assembly.rows import Rows
 from totalorder.cdc.assembly.snapshot import CLOCK_SKEW_MS, Scan, Snapshot
 from totalorder.subscriber.event import Event
@@ -42,7 +42,7 @@ class Connector:
         self.progress = ConnectorProgress(prefix, backlog)
         self.open: dict[str, Pending] = {}
         self.latest: dict[str, Latest] = {table: {} for table in choice.listed}
-        self._ignored: set[str] = set()
+        self._ignored = {REWRITES}
         self.snapshot: Snapshot | None = None
         self.notices: list[str] = []
         self.is_repeated = bool(self.progress["snapshot"])
@@ -119,6 +119,8 @@ class Connector:
         for count in value.data_collections or ():
             if count.event_count and (count.data_collection in chosen or self.collects(count.data_collection)):
                 expected[count.data_collection] = count.event_count
+            elif count.data_collection == REWRITES:
+                entry.rewrites = {entry.id, f"{entry.id}:rewrite"}.isdisjoint(self.skip)
         if entry.begins > 1 and f"{entry.id}:begin" in self.skip:
             entry.arrived = tuple(expected)
             self.report_skipped(f"the repeated BEGIN of transaction {entry.id}")

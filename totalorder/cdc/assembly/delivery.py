@@ -44,6 +44,8 @@ class Delivery:
         """Return whether a transaction can be delivered. `read` counts all events, and is None if no more are ready."""
         expected = entry.expected
         assert expected is not None, "only END gives a transaction a place"
+        if entry.rewrites:
+            raise problems.rewritten(entry.id)
         if not self._admitted.issuperset(expected) and entry.id not in self._skip:
             self._admit(expected, entry.id)
         if (self._counted[0] is not entry and entry.check_simple()) or entry.id in self._skip:

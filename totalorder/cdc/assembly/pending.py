@@ -54,18 +54,19 @@ class Pending(Held):
         commit_ms: The time of the commit.
         ended_ms: The timestamp of the first END.
         arrived: The tables of which no row can still be to come, and whose counts cover the rows before a second BEGIN.
+        rewrites: Whether it has rewritten a published table, and `skip` does not accept that.
         is_simple: Whether it is whole, in memory and sorted, with one copy of each row and one row per LSN.
     """
 
     __slots__ = (
         *("begins", "begun_ms", "commit", "commit_ms", "ended_ms", "expected"),
-        *("_on_disk", "arrived", "is_simple", "prefix", "previous", "xid"),
+        *("_on_disk", "arrived", "is_simple", "prefix", "previous", "rewrites", "xid"),
     )
 
     def __init__(self, prefix: str, xid: str, after: Event | None, first_ms: int) -> None:
         self.recent, self.runs = [], ()  # inlined, because this runs for every transaction
         self.after, self.first_ms, self.prefix, self.xid = after, first_ms, prefix, xid
-        self.is_gone = self.is_simple = False
+        self.is_gone = self.is_simple = self.rewrites = False
         self.size = self._spilled = self.begins = self.begun_ms = self.commit = self.commit_ms = self.ended_ms = 0
         self.previous: int | None = None
         self.expected: dict[str, int] | None = None

@@ -6,7 +6,7 @@ from shlex import quote
 
 from totalorder.cdc.assembly.pending import Pending
 from totalorder.cdc.assembly.progress import ANY_TIME
-from totalorder.cdc.assembly.records import CONNECTOR, Boundary, other_connector, record_id, skip_hint
+from totalorder.cdc.assembly.records import CONNECTOR, REWRITES, Boundary, other_connector, record_id, skip_hint
 from totalorder.cdc.assembly.snapshot import Snapshot
 from totalorder.cdc.errors import NEW_SNAPSHOT, RESYNC, IncompleteTransaction, UnsupportedRecord
 from totalorder.subscriber.event import Event
@@ -193,6 +193,18 @@ def behind(last: int) -> str:
     return (
         f"the connector sends commits below the LSN {last}, which count as repeats. If the source was restored or "
         f"replaced, they are not. {RESYNC}"
+    )
+
+
+def rewritten(id: str) -> IncompleteTransaction:  # noqa: A002
+    """The source's event trigger has reported an ALTER TABLE."""
+    skip = f"{id}:rewrite"
+    return IncompleteTransaction(
+        f"Transaction {id} has rewritten a table with ALTER TABLE, and the source does not send the new values. Its "
+        f"table {REWRITES} has the name",
+        remedy=f"{RESYNC}. If that table is not chosen, or every row has kept its values, pass skip=[{skip!r}] "
+        f"(--skip {skip}), which discards nothing",
+        id=skip,
     )
 
 

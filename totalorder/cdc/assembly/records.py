@@ -18,6 +18,8 @@ except ImportError as error:
 Deserializer = Callable[[Event], Any]
 Schema = Mapping[str, Mapping[str, Any]]
 CONNECTOR = "postgresql"
+REWRITES = "public.totalorder_rewrites"
+"""An event trigger of the source adds a row to this table when ALTER TABLE rewrites values, which it does not send."""
 PLACEHOLDER = "__debezium_unavailable_value"
 """What Debezium sends for a large value that an update did not change."""
 _BYTES = PLACEHOLDER.encode()

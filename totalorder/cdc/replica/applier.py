@@ -88,7 +88,8 @@ class Applier:
     def run(self) -> None:
         """Applies transactions until `stop` is called."""
         with connected(self._url, foreign_keys=self._foreign_keys) as target:
-            coverage = Coverage(target, self._names, self._exclude, self._exclude_columns)
+            skip = self._options.get("skip", ())
+            coverage = Coverage(target, self._names, self._exclude, self._exclude_columns, skip)
             self._check_rows(target, coverage.tables)
             target.prepare()
             target.connection.invalidate()  # A standby may wait for longer than a connection or the schema lasts.

@@ -42,6 +42,8 @@ WITH RECURSIVE found AS (
 )
 SELECT found.*, attname, attndims, atthasdef, attgenerated, attidentity, format_type(atttypid, atttypmod) AS declared,
     format_type(coalesce(element_domain, type), -1) AS bare,
+    is_array AND EXISTS (SELECT FROM pg_constraint WHERE conrelid = attrelid AND conkey = ARRAY[attnum]
+        AND pg_get_constraintdef(oid) ~ '^CHECK [(]+array_ndims[(][^ ]+ <?= 1[)]+( AND (?!.* OR )|$)') AS is_flat,
     CASE WHEN typtype = 'e' THEN 'enum' WHEN typtype = 'r' AND typnamespace = 'pg_catalog'::regnamespace THEN 'range'
         ELSE typname::text END AS kind
 FROM found JOIN pg_attribute USING (attrelid, attnum) JOIN pg_type t ON t.oid = type
@@ -125,6 +127,7 @@ def _column(row: Any) -> Column:
         length=length,
         digits=digits,
         dimensions=row.attndims,
+        is_flat=row.is_flat,
         is_array=row.is_array,
         has_default=row.atthasdef,
         is_domain=row.is_domain,

@@ -28,6 +28,7 @@ class Coverage(Choice):
         names: The values of --table. They exclude the target's other tables.
         exclude: The values of --exclude-table.
         exclude_columns: The values of --exclude-column.
+        skip: The values of --skip.
 
     Attributes:
         tables: The tables to replicate, parents first. A partitioned table is there together with its partitions.
@@ -35,16 +36,23 @@ class Coverage(Choice):
     """
 
     def __init__(
-        self, target: Target, names: Sequence[str], exclude: Sequence[str], exclude_columns: Sequence[str] = ()
+        self,
+        target: Target,
+        names: Sequence[str],
+        exclude: Sequence[str],
+        exclude_columns: Sequence[str] = (),
+        skip: Collection[str] = (),
     ) -> None:
         self._target, self._named, self._exclude_columns = target, list(map(qualified, names)), exclude_columns
         self.excluded = [*map(qualified, exclude), *_OWN_TABLES]
+        self._skip = skip
         self._seen: dict[str, Seen] = {}
         self._written: dict[str, Table] = {}
         self.refresh()
         # Any table that the target lacks may be a new partition of a named one.
         follows = not names or any(self._catalog[name].is_partitioned for name in self._named)
         super().__init__([*self.tables, *["*"] * follows], self.excluded)
+        self.given = self._named or ["*"]
         self.refuses_copies = False
 
     def refresh(self) -> None:
@@ -53,7 +61,9 @@ class Coverage(Choice):
             self._catalog = {table.name: table for table in self._target.read_tables()}
             self.tables = self._choose()
             self._written |= self.tables  # a waiting transaction may still have rows of a dropped table
-            self.writer = Writer(self._target, self._written, exclude_columns=self._exclude_columns, seen=self._seen)
+            self.writer = Writer(
+                self._target, self._written, exclude_columns=self._exclude_columns, seen=self._seen, skip=self._skip
+            )
             self._target.connection.rollback()
         except DBAPIError as error:
             raise StoreUnavailable(

@@ -6,7 +6,7 @@ from typing import Any
 from totalorder.cdc.errors import RESYNC
 from totalorder.cdc.replica.exactness import arrives_as_null, leave_out
 from totalorder.cdc.replica.tables import Column, Table
-from totalorder.cdc.replica.values import FAILURES, Altered, UnknownEncoding, converter
+from totalorder.cdc.replica.values import FAILURES, Altered, OnlyNulls, UnknownEncoding, converter
 from totalorder.errors import Error
 
 Schema = Mapping[str, Mapping[str, Any]] | None
@@ -21,6 +21,18 @@ def lossy_null(table: Table, column: Column) -> Mismatch:
     return Mismatch(
         f"the connector sends null for some values of the column {column.name!r}, whose type is {column.declared}",
         remedy=f"Give it another type on both sides. {RESYNC}. {leave_out(table, column.name)}",
+    )
+
+
+def _only_nulls(table: Table, column: Column) -> Mismatch:
+    remedy = f"If the column has arrays of several dimensions, change its type to jsonb on both sides. {RESYNC}"
+    if column.is_array and not column.affinity:
+        constraint = f'ALTER TABLE {table.sql_name} ADD CHECK (array_ndims("{column.name}") = 1)'
+        remedy = f"If the source accepts it, run {constraint} there and in the target, and start again. {remedy}"
+    return Mismatch(
+        f"an array in the column {column.name!r} has only nulls, which the connector also sends for an array of "
+        "several dimensions",
+        remedy=f"{remedy}. {leave_out(table, column.name)}",
     )
 
 
@@ -56,12 +68,14 @@ class Encoder:
                 for values in encoded:
                     if (value := values[at]) is not None:
                         values[at] = convert(value)
-            except Altered as error:
+            except OnlyNulls:
+                raise _only_nulls(self._table, self.columns[at]) from None
+            except Altered:
                 column = self.columns[at]
                 fix = "Declare the column as text" if column.affinity else "Give the column the source's type"
                 needs = f". A number in a text column needs the converter's schemas. {RESYNC}"
                 raise Mismatch(
-                    f"the column {column.name!r} of type {column.declared} would alter the value {error.args[0]!r:.80}",
+                    f"the column {column.name!r} of type {column.declared} would alter a value",
                     remedy=f"{fix}, and start again{needs if column.affinity and self._schema is None else ''}",
                 ) from None
             except (UnknownEncoding, *FAILURES) as error:
@@ -70,7 +84,7 @@ class Encoder:
                     f"connector setting applies only to new records. {RESYNC}"
                 )
                 raise Mismatch(
-                    f"unknown encoding in the column {names[at]!r}, whose value is {value!r:.80}",
+                    f"unknown encoding in the column {names[at]!r}, whose value is of type {type(value).__name__}",
                     remedy=f"{error if isinstance(error, UnknownEncoding) else remedy}. "
                     f"{leave_out(self._table, names[at])}",
                 ) from None

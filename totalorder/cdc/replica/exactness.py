@@ -26,6 +26,9 @@ UNSUPPORTED = _kinds(
 """The connector sends these in encodings that the replica does not convert."""
 _WITHOUT_ARRAYS = _kinds("money name interval xml varbit point")
 _ARRAY_PLACEHOLDERS = _kinds("int4 int8 text varchar bpchar date uuid json jsonb bytea")
+_SHOWING_DIMENSIONS = _kinds(
+    "text varchar bpchar uuid json jsonb enum range inet macaddr ltree date time timetz timestamp timestamptz"
+)
 INLINE_DIGITS = 32
 """A number with this many digits is no larger than a TOAST pointer, so it is never stored out of line."""
 
@@ -45,6 +48,15 @@ def arrives_as_null(column: Column) -> bool:
     if column.is_array:
         return column.kind in UNSUPPORTED or column.kind == "tsvector" or is_unknown(column)
     return column.kind == "name"
+
+
+def hides_dimensions(column: Column) -> bool:
+    """Returns whether an array of only nulls may stand for one of several dimensions, such as {{1,2},{3,4}}.
+
+    For most strings, the connector sends a recognisable text in place of each inner array, and for times it fails.
+    """
+    is_source_type = column.is_array and not column.affinity
+    return not (column.is_flat or (is_source_type and column.kind in _SHOWING_DIMENSIONS))
 
 
 def lacks_placeholder(column: Column) -> bool:

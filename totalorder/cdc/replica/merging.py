@@ -21,7 +21,7 @@ Entry = tuple[str, Change, int, Sequence[str]]
 CASCADED, REKEYED, SHARED = 1, 2, 4
 """Flags: the target's cascade may have made the change; its key is not the table's; other rows may have its key."""
 MOVED = 8
-"""The flag of a delete that may be the first half of a move to another partition."""
+"""The flag of a delete that may not have cascaded in the source, such as the first half of a move."""
 Row = tuple[Change, Mapping[str, Any]]
 """The last change of a row, and the values to write or, for a delete, the key."""
 
@@ -46,7 +46,7 @@ class Merged:
         self.doubtful: dict[tuple[str, str, int], list[Change]] = defaultdict(list)
         """The updates with a doubtful null that would replace a stored value, by table, column and schema."""
         self.moved: dict[str, list[Change]] = defaultdict(list)
-        """The deletes that may be halves of moves, by table."""
+        """The deletes with the flag MOVED, by table."""
         self._dependencies = dependencies
         self._chars = 0
         self._rows: dict[str, tuple[dict[Hashable, Row], ...]] = defaultdict(lambda: ({}, {}, {}))
@@ -111,30 +111,6 @@ class Merged:
             yield from ((table, op, rows) for op, rows in steps if rows)
         for table, deleted in reversed(last):
             yield table, "delete", deleted
-
-
-def with_moves_flagged(entries: Iterable[Entry], dependencies: Dependencies) -> Iterator[Entry]:
-    """Flags each delete that could harm referring rows and that is followed by an insert with another key."""
-    delete: Entry | None = None
-    for entry in entries:
-        if delete is not None:
-            transaction, change, flags, doubtful = delete
-            is_move = entry[0] == transaction and _may_be_move(change, entry[1], dependencies)
-            yield transaction, change, flags | MOVED if is_move else flags, doubtful
-            delete = None
-        if entry[1].op == "delete" and entry[1].table in dependencies.harmed_by_move:
-            delete = entry
-        else:
-            yield entry
-    if delete is not None:
-        yield delete
-
-
-def _may_be_move(delete: Change, following: Change, dependencies: Dependencies) -> bool:
-    """The target need not be partitioned like the source, so two changes of one plain table may be a move too."""
-    if following.op != "insert" or dependencies.root[following.table] != dependencies.root[delete.table]:
-        return False
-    return not delete.key or delete.key != following.key or delete.table != following.table
 
 
 def steps_of(entries: Iterable[Entry], dependencies: Dependencies) -> Iterator[Merged | Alone | Truncation]:

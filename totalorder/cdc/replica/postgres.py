@@ -23,7 +23,8 @@ _ROWS = "jsonb_array_elements(%s::jsonb) AS r(v)"
 
 def _refuse(value: object) -> None:
     raise Mismatch(
-        f"unknown encoding of the value {value!r:.80}", remedy="Give the target's columns the source's types"
+        f"unknown encoding of a value of type {type(value).__name__}",
+        remedy="Give the target's columns the source's types",
     )
 
 

@@ -11,6 +11,7 @@ from totalorder.cdc.replica.encoding import Encoder, Mismatch, Schema
 from totalorder.cdc.replica.exactness import full_identity, is_unknown, leave_out, may_be_omitted
 from totalorder.cdc.replica.keys import doubtful_null, doubtful_nulls, fragile_columns
 from totalorder.cdc.replica.merging import Row, changes_key, new_key
+from totalorder.cdc.replica.moves import StillReferred
 from totalorder.cdc.replica.tables import Referrer, Table
 from totalorder.cdc.replica.target import Columns, Target
 
@@ -90,21 +91,14 @@ class TableWriter:
             raise doubtful_null(self.table, column)
 
     def check_moves(self, deletes: Iterable[Change], referrers: Sequence[Referrer]) -> None:
-        """Refuses deletes that may be halves of moves, if they would cascade. One without a key must come alone.
-
-        The source's cascade after a real delete would have come before the insert.
-        """
+        """Raises StillReferred if these deletes would cascade. One without a key must come alone."""
         for group in _by_shape((delete, delete.key or self._old_row(delete)) for delete in deletes):
             first, names = group[0]
             matched, rows = self._encoded(list(names), first.schema, [values for _, values in group])
             for referrer in referrers if matched else ():
                 condition = self._target.is_referred_to(referrer)
                 if self._target.count(self.table, matched, rows, condition=condition, one_of=None if first.key else ()):
-                    raise Mismatch(
-                        "a row may have moved to another partition, which arrives as a delete and an insert, "
-                        f"and the delete would change the rows of {referrer.table.name} that refer to it",
-                        remedy="Give --no-foreign-keys",
-                    )
+                    raise StillReferred(referrer.table.name)
 
     def _old_row(self, change: Change) -> dict[str, Any]:
         return {name: value for name, value in (change.before or {}).items() if name not in self._unwritten}

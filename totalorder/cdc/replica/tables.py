@@ -21,6 +21,7 @@ class Column:
         declared: The type as SQL writes it.
         length: The most characters of a text, or digits of a number, if the type declares them.
         dimensions: The declared dimensions of an array.
+        is_flat: Whether a CHECK constraint limits an array to one dimension.
         affinity: SQLite's type affinity: "text", "numeric", "real" or "blob". It is empty for PostgreSQL.
         digits: The digits after the decimal point of a number or a time, if the type declares them.
         cast: The type to which PostgreSQL converts a value's text. It has no length, because a cast would truncate.
@@ -33,6 +34,7 @@ class Column:
     declared: str = ""
     length: int | None = None
     dimensions: int = 0
+    is_flat: bool = False
     affinity: str = ""
     digits: int | None = None
     is_array: bool = False
@@ -160,6 +162,7 @@ class Dependencies:
         order: All tables. Outside of cycles, each is after its parents.
         rank: The index of each table in `order`.
         cyclic: The tables that are in a cycle of several tables, or that depend on one.
+        parents: The tables that each table refers to.
         referenced: The tables that a foreign key refers to.
         recursive: The tables that refer to themselves.
         leading: The tables in which an update can change other rows, even if it keeps the primary key.
@@ -170,6 +173,9 @@ class Dependencies:
 
     def __init__(self, tables: Mapping[str, Table]) -> None:
         links = [(name, link) for name, table in tables.items() for link in table.foreign_keys if link.parent in tables]
+        self.parents: dict[str, set[str]] = {name: set() for name in sorted(tables)}
+        for name, link in links:
+            self.parents[name].add(link.parent)
         self.referenced = {link.parent for _, link in links}
         self.recursive = {name for name, link in links if name == link.parent}
         self.cascades = _cascades(links)
@@ -187,9 +193,7 @@ class Dependencies:
                 referrer = Referrer(tables[name], link, self.root[name] == self.root[link.parent])
                 self.harmed_by_move.setdefault(link.parent, []).append(referrer)
 
-        waiting: dict[str, set[str]] = {name: set() for name in sorted(tables)}
-        for name, link in links:
-            waiting[name] |= {link.parent} - {name}
+        waiting = {name: parents - {name} for name, parents in self.parents.items()}
         self.order: list[str] = []
         self.cyclic: set[str] = set()
         while waiting:

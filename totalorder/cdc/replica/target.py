@@ -9,6 +9,7 @@ from sqlalchemy.exc import DBAPIError, IntegrityError
 
 from totalorder.cdc.replica.exactness import INLINE_DIGITS
 from totalorder.cdc.replica.tables import Column, Referrer, Table
+from totalorder.subscriber import redaction
 
 Columns = Sequence[Column]
 Rows = Sequence[Sequence[Any]]
@@ -16,10 +17,7 @@ Rows = Sequence[Sequence[Any]]
 
 def message_of(error: DBAPIError) -> str:
     """Returns the database's message on one line, without the statement and its values."""
-    lines = [line.strip() for line in str(error.orig).splitlines()]
-    return " ".join(line for line in lines if line and not line.startswith(("CONTEXT:", "LINE ", "^")))[:600].rstrip(
-        "."
-    )
+    return " ".join(redaction.message_of(error).split())[:600].rstrip(".")
 
 
 class Target(ABC):

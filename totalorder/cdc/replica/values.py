@@ -14,12 +14,12 @@ from functools import partial
 from typing import Any
 
 from totalorder.cdc.errors import RESYNC
-from totalorder.cdc.replica.exactness import INTEGERS, STRINGS, UNSUPPORTED, is_unknown
+from totalorder.cdc.replica.exactness import INTEGERS, STRINGS, UNSUPPORTED, hides_dimensions, is_unknown
 from totalorder.cdc.replica.fitting import Fits, fits
 from totalorder.cdc.replica.tables import Column
 
 Convert = Callable[[Any], Any]
-"""Converts a value that is not None. Raises UnknownEncoding, Altered, or one of FAILURES if it is malformed."""
+"""Converts a value that is not None. Raises UnknownEncoding, OnlyNulls, Altered, or one of FAILURES."""
 FAILURES = (ValueError, TypeError, KeyError, AttributeError, ArithmeticError)
 
 _EPOCH = datetime(1970, 1, 1)  # noqa: DTZ001
@@ -41,8 +41,12 @@ class UnknownEncoding(Exception):
     """A value cannot be converted exactly. The argument is the remedy."""
 
 
+class OnlyNulls(Exception):
+    """An array has only nulls, as the connector sends one of several dimensions."""
+
+
 class Altered(Exception):
-    """The target's column would not store a value exactly. The argument is the value."""
+    """The target's column would not store a value exactly."""
 
 
 def converter(column: Column, field: Mapping[str, Any] | None, *, as_text: bool) -> Convert | None:
@@ -59,9 +63,10 @@ def converter(column: Column, field: Mapping[str, Any] | None, *, as_text: bool)
     if is_array:
         items = None if field is None else field["items"]
         element = _scalar(column, items, as_text=as_text, in_array=True)
+        array = partial(_array_json, element)
         if as_text and column.is_array:
-            return partial(_array_text, _checked(element, fits(column, items)))
-        return partial(_array_json, element)
+            array = partial(_array_text, _checked(element, fits(column, items)))
+        return partial(_unless_only_nulls, array) if hides_dimensions(column) else array
     convert = _scalar(column, field, as_text=as_text, in_array=False)
     if convert is None and field is None and not as_text:
         return partial(_for_sqlite, fits(column, None), column.affinity == "text")
@@ -74,7 +79,7 @@ def _checked(convert: Convert | None, is_exact: Fits | None) -> Convert | None:
 
     def check(value: Any) -> Any:
         if not is_exact(converted := value if convert is None else convert(value)):
-            raise Altered(converted)
+            raise Altered
         return converted
 
     return check
@@ -136,12 +141,18 @@ def _for_sqlite(is_exact: Fits | None, is_text: bool, value: Any) -> Any:
     if isinstance(value, dict):
         raise UnknownEncoding(f"Declare the column with the source's type, or enable the converter's schemas. {RESYNC}")
     if isinstance(value, list):
-        return _array_json(None, value)
+        return _unless_only_nulls(partial(_array_json, None), value)
     if type(value) is float and not is_text:
         return _float(value)
     if is_exact is not None and not is_exact(str(value)):
-        raise Altered(value)
+        raise Altered
     return str(value)
+
+
+def _unless_only_nulls(convert: Convert, values: Any) -> Any:
+    if _list(values) and values[0] is None and values.count(None) == len(values):
+        raise OnlyNulls
+    return convert(values)
 
 
 def _array_text(element: Convert | None, values: list[Any]) -> str:

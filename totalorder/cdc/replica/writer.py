@@ -1,9 +1,10 @@
 """Writes whole source transactions to the target, inside one of its transactions."""
 
 from bisect import bisect_left
-from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from itertools import groupby
+from functools import cached_property
+from itertools import chain, groupby
 
 from sqlalchemy import Connection
 from sqlalchemy.exc import DataError, DBAPIError, IntegrityError
@@ -11,7 +12,8 @@ from sqlalchemy.exc import DataError, DBAPIError, IntegrityError
 from totalorder.cdc.assembly.rows import unique
 from totalorder.cdc.changes import Change, Transaction
 from totalorder.cdc.errors import RESYNC
-from totalorder.cdc.replica.encoding import Mismatch
+from totalorder.cdc.replica.column_types import ColumnTypes
+from totalorder.cdc.replica.encoding import Mismatch, Schema
 from totalorder.cdc.replica.exactness import SAME_IDENTITY, own_rows_only
 from totalorder.cdc.replica.keys import Image, Seen, SnapshotKeys, Values, doubtful_nulls, key_of, undeclared_key
 from totalorder.cdc.replica.merging import (
@@ -27,8 +29,8 @@ from totalorder.cdc.replica.merging import (
     identity,
     new_key,
     steps_of,
-    with_moves_flagged,
 )
+from totalorder.cdc.replica.moves import StillReferred, WaitingDeletes, with_moves_flagged
 from totalorder.cdc.replica.statements import REBUILD, TableWriter
 from totalorder.cdc.replica.tables import Dependencies, Table, excluded_columns, with_partitions
 from totalorder.cdc.replica.target import Columns, Target, message_of
@@ -48,7 +50,7 @@ class _NotFound(Exception):
 class Writer:
     """Applies transactions to `tables`, without the columns that `exclude_columns` names as SCHEMA.TABLE.COLUMN.
 
-    Writers that replace each other during a snapshot must share `seen`.
+    Writers that replace each other during a snapshot must share `seen`. `skip` has the values of --skip.
 
     Attributes:
         changes: The number of committed changes so far.
@@ -61,14 +63,21 @@ class Writer:
         *,
         exclude_columns: Iterable[str] = (),
         seen: dict[str, Seen] | None = None,
+        skip: Collection[str] = (),
     ) -> None:
         self._target, self._excluded = target, excluded_columns(exclude_columns, tables)
         self._unfound: dict[tuple[str, Hashable], Entry] = {}
         """Updates that found no row. That is right only if a cascade deleted it and the source's delete follows."""
         self._touched: set[str] = set()
         self._seen = {} if seen is None else seen
+        self._skip = skip
         self.changes = self._written = 0
         self._describe(tables)
+
+    @cached_property
+    def _types(self) -> ColumnTypes:
+        """They are read at the first commit, because a standby or a refused command must not create their table."""
+        return ColumnTypes(self._target.connection, self._skip)
 
     def _describe(self, tables: Mapping[str, Table]) -> None:
         self._tables, self._dependencies = tables, Dependencies(tables)
@@ -106,6 +115,7 @@ class Writer:
                     # The changes have locked these tables, so their columns stay as they are until the commit.
                     touched = [self._tables[name] for name in self._touched]
                     if self._target.versions(touched) == [table.version for table in touched]:
+                        self._types.save()
                         acknowledge(self._target.connection)
                         violation = self._target.commit()
                         break
@@ -117,12 +127,17 @@ class Writer:
                     raise CannotApply("A replicated table was replaced in the target", remedy="Start again")
         if violation is not None:
             raise self._deferred_failure(transactions, violation)
+        self._types.committed()
         self.changes += self._written
 
     @contextmanager
     def _uncommitted(self, transactions: Iterable[Transaction]) -> Iterator[None]:
         """Writes the changes, and rolls them back unless the block commits."""
         self._unfound, self._touched, self._written = {}, set(), 0
+        self._waiting = WaitingDeletes(self._dependencies)
+        self._schemas: dict[str, Schema] = {}
+        """The schema of each table whose types were checked last."""
+        self._types.begin()
         try:
             self._target.begin()
             for is_snapshot, group in groupby(transactions, lambda transaction: transaction.is_snapshot):
@@ -130,10 +145,8 @@ class Writer:
                     for snapshot in group:
                         self._load(snapshot)
                 else:
-                    entries = self._entries((each.id, each.changes) for each in group)
-                    if self._target.foreign_keys and self._dependencies.harmed_by_move:
-                        entries = with_moves_flagged(entries, self._dependencies)
-                    self._write(entries)
+                    self._write(self._streamed(group))
+                    self._write_waiting()
                 for entry in self._unfound.values():
                     raise self._no_row(entry)
             yield
@@ -153,15 +166,26 @@ class Writer:
         at = bisect_left(range(last), 1, key=is_violated)
         return CannotApply(f"Cannot apply transaction {transactions[at].id}: {found[at]}", remedy=_CONSTRAINT)
 
+    def _streamed(self, transactions: Iterable[Transaction]) -> Iterator[Entry]:
+        if not (self._target.foreign_keys and self._dependencies.harmed_by_move):
+            return self._entries((each.id, each.changes) for each in transactions)
+        return chain.from_iterable(
+            with_moves_flagged(self._entries([(each.id, each.changes)]), each.changes, self._dependencies)
+            for each in transactions
+        )
+
     def _entries(self, transactions: Iterable[tuple[str, Iterable[Change]]]) -> Iterator[Entry]:
         """Gives each change the key that identifies its row in the target, and its flags."""
         cascades = self._dependencies.cascades if self._target.foreign_keys else {}
         tables, writers = self._tables, self._writers
+        schemas = self._schemas
         for id, changes in transactions:  # noqa: A001
             cascaded: set[tuple[str, str]] = set()
             for change in changes:
                 name, op, key, before, after, schema = change
                 table, flags = tables[name], 0
+                if op == "truncate" or schemas.get(name, False) is not schema:
+                    self._check_types(id, change)
                 doubtful: Sequence[str] = ()
                 if table.identity_key or not table.key:
                     key = unique(key_of(table, key, before, after))
@@ -180,18 +204,45 @@ class Writer:
                         cascaded.update(cascades.get((name, op), ()))
                 yield id, keyed, flags, doubtful
 
+    def _check_types(self, transaction: str, change: Change) -> None:
+        name = change.table
+        root = self._dependencies.root[name]
+        if change.op == "truncate":
+            if name == root or transaction.endswith(":snapshot"):
+                self._types.forget(root)
+                self._schemas.clear()
+            return
+
+        try:
+            self._types.check(transaction, root, self._tables[name], change.schema, self._excluded.get(root, ()))
+        except Mismatch as error:
+            raise _failure((transaction, change, 0, ()), error) from None
+        self._schemas[name] = change.schema
+
     def _writer(self, name: str) -> TableWriter:
         self._touched.add(name)
         return self._writers[name]
 
     def _write(self, entries: Iterable[Entry]) -> None:
         for step in steps_of(entries, self._dependencies):
-            if isinstance(step, Merged) and len(step.entries) > 1:
+            if (at := self._waiting.first_blocked(step.entries)) is not None:
+                self._write(step.entries[:at])
+                self._write_waiting()
+                self._write(step.entries[at:])
+            elif isinstance(step, Merged) and len(step.entries) > 1:
                 self._write_merged(step)
             elif isinstance(step, Alone | Merged):
                 self._write_one(step.entries[0])
             else:
                 self._truncate(step.entries)
+
+    def _write_waiting(self) -> None:
+        """Writes the deletes that have waited. Each round frees the rows that its own rows referred to."""
+        waiting = self._waiting
+        while entries := waiting.take():
+            self._write(entries)
+            if len(waiting.entries) == len(entries):
+                raise _failure(waiting.entries[-1], waiting.cause)
 
     def _write_merged(self, step: Merged) -> None:
         """Writes merged changes. If their order matters after all, or one is wrong, it narrows them down by halves."""
@@ -206,9 +257,12 @@ class Writer:
                     flags = (entry[2] for entry in step.entries if entry[1][:2] == (name, op))
                     if op == "update" or not all(each & CASCADED for each in flags):
                         raise _NotFound
-        except (IntegrityError, DataError, Mismatch, _NotFound):
+        except (IntegrityError, DataError, Mismatch, _NotFound) as error:
             self._target.run("ROLLBACK TO SAVEPOINT merged")
             self._target.run("RELEASE SAVEPOINT merged")
+            if isinstance(error, StillReferred) and self._waiting.can_take_all(step.entries):
+                self._waiting.add(step.entries, error)
+                return
         except DBAPIError as error:
             raise _failure(next(entry for entry in step.entries if entry[1].table == name), error) from None
         else:
@@ -232,6 +286,9 @@ class Writer:
                 is_found = bool(writer.write("insert", [(change, change.after or {})]))
             else:
                 is_found = writer.write_one(change, may_be_cascaded=bool(flags & CASCADED))
+        except StillReferred as error:
+            self._waiting.add([entry], error)
+            return
         except (DBAPIError, Mismatch) as error:
             raise _failure(entry, error) from None
         if not is_found and change.key and change.op == "update":
@@ -249,7 +306,7 @@ class Writer:
             remedy = f"If the source's identity is an index, {SAME_IDENTITY}. {remedy}"
         if self._target.foreign_keys and any(link.on_delete or link.follows for link in table.foreign_keys):
             remedy = f"If a cascade in the target has changed the row, give --no-foreign-keys. {remedy}"
-        named = f"key {change.key!r:.200}" if change.key else f"values {change.before!r:.200}"
+        named = f"key {change.key!r:.200}" if change.key else "old values"
         return _cannot_apply(entry, f"the target has no row with the {named}", remedy)
 
     def _note_written(self, change: Change) -> None:

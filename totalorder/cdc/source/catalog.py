@@ -24,6 +24,26 @@ _PUBLICATION = "SELECT to_jsonb(p) FROM pg_publication p WHERE pubname = %s"
 _PUBLISHED = "SELECT to_jsonb(t) FROM pg_publication_tables t WHERE pubname = %s"
 _SLOT = "SELECT to_jsonb(s) FROM pg_replication_slots s WHERE slot_name = %s"
 _SERVER = "SELECT current_setting('wal_level'), current_setting('server_encoding'), current_database(), quote_ident(%s)"
+_HAS_TRIGGER = "SELECT count(*) > 0 FROM pg_event_trigger WHERE evtname = 'totalorder_rewrites' AND evtenabled = 'A'"
+# The reasons 2 and 4 are a default that differs between rows, and a new type.
+REWRITE_TRIGGER = " ".join(
+    """
+CREATE TABLE IF NOT EXISTS public.totalorder_rewrites (name text, at timestamptz PRIMARY KEY);
+CREATE OR REPLACE FUNCTION public.totalorder_rewrites() RETURNS event_trigger LANGUAGE plpgsql
+SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$ BEGIN
+    INSERT INTO public.totalorder_rewrites SELECT t::regclass, clock_timestamp()
+    FROM pg_event_trigger_table_rewrite_oid() AS t
+    WHERE pg_event_trigger_table_rewrite_reason() & 6 <> 0 AND EXISTS (
+        SELECT FROM pg_publication_tables p JOIN pg_namespace n ON n.nspname = p.schemaname
+        JOIN pg_class c ON c.relnamespace = n.oid AND c.relname = p.tablename
+        WHERE c.oid = t OR c.oid IN (SELECT relid FROM pg_partition_ancestors(t)));
+END $$;
+DROP EVENT TRIGGER IF EXISTS totalorder_rewrites;
+CREATE EVENT TRIGGER totalorder_rewrites ON table_rewrite EXECUTE FUNCTION public.totalorder_rewrites();
+ALTER EVENT TRIGGER totalorder_rewrites ENABLE ALWAYS
+""".split()  # noqa: SIM905
+)
+"""The statements that make a source report its rewritten tables, on one line."""
 OPERATIONS = ("insert", "update", "delete", "truncate")
 
 
@@ -76,6 +96,7 @@ class Catalog:
     publication_name: str
     publication: Publication | None
     slot: Mapping[str, object] | None
+    has_rewrite_trigger: bool
 
 
 def read_tables(source: Target, user: str | None = None) -> dict[str, SourceTable]:
@@ -100,6 +121,7 @@ def read_catalog(source: Target, *, publication: str, slot: str, user: str) -> C
         publication_name=publication_name,
         publication=_read_publication(source, publication),
         slot=source.connection.exec_driver_sql(_SLOT, (slot,)).scalar(),
+        has_rewrite_trigger=source.connection.exec_driver_sql(_HAS_TRIGGER).scalar_one(),
     )
 
 

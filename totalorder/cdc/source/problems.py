@@ -3,11 +3,11 @@
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
 
-from totalorder.cdc.assembly.records import topic_of
+from totalorder.cdc.assembly.records import REWRITES, topic_of
 from totalorder.cdc.check import Finding, is_filtered
 from totalorder.cdc.replica import exactness
 from totalorder.cdc.replica.tables import Column, Table, with_partitions
-from totalorder.cdc.source.catalog import OPERATIONS, Catalog, SourceTable
+from totalorder.cdc.source.catalog import OPERATIONS, REWRITE_TRIGGER, Catalog, SourceTable
 from totalorder.cdc.source.selection import Selection
 from totalorder.text import few
 
@@ -46,6 +46,7 @@ class SourceCheck:
         """Yields each problem and warning, with its remedy."""
         yield from self._server()
         yield from self._publication()
+        yield from self._rewrites()
         if self._uncaptured:
             names = few(self._uncaptured, _MAX_NAMED)
             yield Finding(f"The connector leaves these tables out, so they were not checked: {names}", False)
@@ -155,6 +156,19 @@ class SourceCheck:
                     f"In the source, run BEGIN; {alter} DROP TABLE ONLY {table.sql_name}; {add}; COMMIT"
                 )
 
+    def _rewrites(self) -> Iterator[Finding]:
+        catalog = self._catalog
+        what = f"Without {REWRITES}, nothing shows the values that ALTER TABLE rewrites"
+        if not (catalog.has_rewrite_trigger and REWRITES in catalog.tables):
+            grant = f"GRANT SELECT ON {REWRITES} TO {catalog.user}"
+            yield Finding(f"{what}. It needs a superuser. In the source, run {REWRITE_TRIGGER}; {grant}")
+        elif is_filtered(self._settings, REWRITES):
+            yield Finding(f"{what}. The connector's filters leave it out, so add it")
+        elif catalog.publication is not None and REWRITES not in catalog.publication.columns:
+            yield Finding(
+                f"{what}. In the source, run ALTER PUBLICATION {catalog.publication_name} ADD TABLE {REWRITES}"
+            )
+
     def _keyless(self, names: Iterable[str]) -> list[str]:
         """Returns those of these tables and their partitions that could not be updated if they were published."""
         logged = (self._known[name] for name in with_partitions(names, self._known) if self._is_logged(name))
@@ -182,6 +196,8 @@ class SourceCheck:
         whole = set(self._chosen).difference(*map(self._ancestry, left_out))
         tops = {name for name in whole if self._known[name].partition_of not in whole}
         names = list(filter(self._is_logged, self.tables if self._via_root else sorted(tops)))
+        if REWRITES in self._known:
+            names.append(REWRITES)
         tables = f" FOR TABLE {', '.join(f'ONLY {self._known[name].sql_name}' for name in names)}" if names else ""
         options = " WITH (publish_via_partition_root)" if self._via_root else ""
         return f"{self._identities(names)}CREATE PUBLICATION {self._catalog.publication_name}{tables}{options}"

@@ -14,6 +14,7 @@ from totalorder.cdc.replica.sqlite import SqliteTarget
 from totalorder.cdc.replica.tables import Table
 from totalorder.cdc.replica.target import Target
 from totalorder.errors import Error
+from totalorder.subscriber.redaction import message_of
 
 Key = Sequence[str | None]
 Rows = Generator[Sequence[Any], None, None]
@@ -63,7 +64,7 @@ class Reader(ABC):
         try:
             yield
         except (psycopg.Error, sqlite3.Error) as error:
-            message = str(error).partition("\n")[0]
+            message = message_of(error).partition("\n")[0]
             raise Unreadable(f"the {self._role} reports: {message:.300}") from None
 
 

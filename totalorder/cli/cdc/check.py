@@ -2,7 +2,6 @@
 
 import sys
 from contextlib import closing
-from pathlib import Path
 from typing import Annotated
 
 import typer
@@ -19,12 +18,12 @@ from totalorder.cli.options import (
 )
 from totalorder.errors import SettingsError
 from totalorder.extras import require
+from totalorder.user_input import read_text, text_of
 
 HELP = """Check a source's tables, a connector's settings and topics, and a replica's tables, before anything runs.
 
 It changes nothing. The exit code is 1 if there is a problem. Warnings do not change it.
 """
-_MAX_BYTES = 1 << 20
 
 
 def run(
@@ -125,11 +124,6 @@ def run(
 
 
 def _read(name: str) -> str:
-    try:
-        with sys.stdin.buffer if name == "-" else Path(name).open("rb") as file:
-            data = file.read(_MAX_BYTES + 1)
-    except OSError as error:
-        raise SettingsError(f"Cannot read {name}: {error.strerror}", remedy="Check --connector") from None
-    if len(data) > _MAX_BYTES:
-        raise SettingsError(f"Too large: {name} has more than {_MAX_BYTES:,} bytes", remedy="Check --connector")
-    return data.decode("utf-8-sig", "replace")
+    if name == "-":
+        return text_of(sys.stdin.buffer, "standard input")
+    return read_text(name, "the connector's settings")

@@ -3,10 +3,16 @@
 import re
 
 import pytest
+from debezium.assembling import assembled
+from debezium.model import events_of
 from differential.cases import KNOWN
 from differential.generator import ENOUGH, TYPES_SCHEMA, generate
+from differential.recording import record
 from differential.replaying import Operator
 from differential.source import run_twice
+
+from totalorder.cdc import IncompleteTransaction
+from totalorder.cdc.source.catalog import REWRITE_TRIGGER
 
 pytestmark = [pytest.mark.broker, pytest.mark.slow, pytest.mark.timeout(1800)]
 
@@ -40,3 +46,15 @@ def test_each_table_ends_equal_or_is_refused(broker, postgres, seed, count):
             failures.append(error)
     if failures:
         raise ExceptionGroup(f"{len(failures)} of {len(cases)} cases failed", failures)
+
+
+def test_new_values_of_the_same_type_stop_a_stream_through_the_advised_trigger(broker, postgres):
+    postgres.create("rewritten", f"CREATE TABLE t (id int PRIMARY KEY, v int); {REWRITE_TRIGGER}")
+
+    def rewrite():
+        postgres.sql("rewritten", "INSERT INTO t VALUES (1, 5)")
+        postgres.sql("rewritten", "ALTER TABLE t ALTER v TYPE int USING v * 100")
+
+    records = record(postgres, broker.bootstrap_servers, "rewritten", lambda: None, rewrite, settings={})
+    with pytest.raises(IncompleteTransaction, match="has rewritten a table"):
+        assembled(events_of(records), {"rewritten": ["public.t"]})

@@ -1,10 +1,13 @@
 """The writer applies a change exactly or stops, and its remedies work. The changes have Debezium 3.7's shapes."""
 
+import re
+
 import pytest
 from debezium.replica import delete, insert, only_postgresql, replica_at, truncate, update
 from sqlalchemy import event
 
 from totalorder.cdc import Change
+from totalorder.cdc.replica import merging
 from totalorder.cdc.replica.database import check_target
 from totalorder.cdc.replica.writer import CannotApply
 from totalorder.errors import SettingsError
@@ -15,6 +18,8 @@ CREATE TABLE child (id int PRIMARY KEY, parent int REFERENCES parent ON DELETE C
 """
 BOTH = [insert("parent", id=1), insert("child", id=1, parent=1)]
 STRING, DOUBLE = {"type": "string"}, {"type": "double"}
+INT, BIGINT = {"type": "int32"}, {"type": "int64"}
+INTEGERS = {"type": "array", "items": INT}
 FREE = {"type": "struct", "name": "io.debezium.data.VariableScaleDecimal"}
 SCALE_4 = {"type": "bytes", "name": "org.apache.kafka.connect.data.Decimal", "parameters": {"scale": "4"}}
 MICROS = {"type": "int64", "name": "io.debezium.time.MicroTimestamp"}
@@ -85,7 +90,7 @@ def test_nulls_that_hide_nothing_are_written_in_few_statements(new_target):
 def test_a_value_that_would_be_altered_stops_until_the_column_fits(new_target, narrow, wide, field, value, text):
     changes = [with_field(insert("t", id=1, v=value), field)]
     with replica_at(new_target(f"CREATE TABLE t (id int PRIMARY KEY, v {narrow})")) as replica:
-        with pytest.raises(CannotApply, match=r"column 'v' .* would alter the value .*(source's type|as text)"):
+        with pytest.raises(CannotApply, match=r"column 'v' .* would alter a value.*(source's type|as text)"):
             replica.commit(changes)
         replica.run("ALTER TABLE t DROP v", f"ALTER TABLE t ADD v {wide}")
         replica.commit(changes)
@@ -165,7 +170,7 @@ def test_a_row_that_only_the_target_cascades_is_kept_without_foreign_keys(new_ta
     replaced = [delete("parent", 1), insert("parent", id=1), update("child", 1, parent=1)]
     with replica_at(url := new_target(FAMILY)) as replica:
         replica.commit(BOTH)
-        with pytest.raises(CannotApply, match=r"no row.*--no-foreign-keys"):
+        with pytest.raises(CannotApply, match=r"public\.child .*--no-foreign-keys"):
             replica.commit(replaced)
     with replica_at(url, foreign_keys=False) as replica:
         replica.commit(replaced)
@@ -202,6 +207,56 @@ def test_a_moved_row_does_not_cascade_like_a_deleted_one(new_target, on_update, 
     with replica_at(url, foreign_keys=is_corrected) as replica:
         replica.commit(shift)
         assert replica.rows("child") == [(5, link)]
+
+
+@pytest.mark.parametrize("on_delete", ["CASCADE", "SET NULL"])
+@pytest.mark.parametrize("has_key", [True, False])
+def test_a_row_that_moves_and_returns_is_refused_whatever_a_trigger_writes(new_target, on_delete, has_key):
+    """The trigger writes to a log, and does to another child what the cascade would do to this one."""
+
+    def child(op, before, after):
+        return Change("public.child", op, {"id": (before or after)["id"]} if has_key else None, before, after)
+
+    url = new_target(f"{family_with(f'ON DELETE {on_delete}', has_key=has_key)}; CREATE TABLE log (n int)")
+    other = {"id": 6, "up": 6}
+    like_cascade = (
+        child("delete", other, None) if on_delete == "CASCADE" else child("update", other, other | {"up": None})
+    )
+    away = [delete("parent", 7), insert("log", n=1), like_cascade, insert("parent", id=8)]
+    back = [delete("parent", 8), insert("log", n=2), insert("parent", id=7)]
+    with replica_at(url) as replica:
+        replica.commit([insert("parent", id=6), insert("parent", id=7)])
+        replica.commit([child("insert", None, {"id": 5, "up": 7}), child("insert", None, other)])
+        with pytest.raises(CannotApply, match=r"public\.parent: .*may have moved.*public\.child .*--no-foreign-keys"):
+            replica.commit([*away, *back])
+    with replica_at(url, foreign_keys=False) as replica:
+        replica.commit([*away, *back])
+        assert (5, 7) in replica.rows("child")
+
+
+def test_a_delete_that_did_not_cascade_in_the_source_does_not_in_the_target(new_target):
+    """A script reloads the parents with session_replication_role=replica."""
+    with replica_at(url := new_target(FAMILY)) as replica:
+        replica.commit(BOTH)
+        with pytest.raises(CannotApply, match=r"shop:2 .*public\.child .*--no-foreign-keys"):
+            replica.commit([delete("parent", 1)], [insert("parent", id=1)])
+    with replica_at(url, foreign_keys=False) as replica:
+        replica.commit([delete("parent", 1)], [insert("parent", id=1)])
+        assert replica.rows("child") == [(1, 1)]
+
+
+@pytest.mark.parametrize("max_changes", [1, 2, 3, 5_000])
+@pytest.mark.parametrize("order", [(1, 2, 3), (3, 1, 2), (2, 3, 1)])
+def test_real_deletes_before_an_insert_wait_for_their_cascades(new_target, monkeypatch, max_changes, order):
+    monkeypatch.setattr(merging, "MAX_CHANGES", max_changes)
+    url = new_target("""CREATE TABLE tree (id int PRIMARY KEY, up int REFERENCES tree ON DELETE CASCADE);
+    CREATE TABLE leaf (up int REFERENCES tree ON DELETE CASCADE); CREATE TABLE log (n int)""")
+    nodes = [insert("tree", id=n, up=n - 1 or None) for n in (1, 2, 3)]
+    cascade = [Change("public.leaf", "delete", None, {"up": n}, None) for n in order]
+    with replica_at(url) as replica:
+        replica.commit([*nodes, *(insert("leaf", up=n) for n in order)])
+        replica.commit([*(delete("tree", n) for n in order), insert("log", n=1), *cascade, *nodes[:2]])
+        assert (replica.rows("tree"), replica.rows("leaf")) == ([(1, None), (2, 1)], [])
 
 
 def test_a_delete_before_an_insert_is_applied_unless_another_row_refers_to_it(new_target):
@@ -281,7 +336,7 @@ def test_an_open_reader_keeps_its_rows_when_tables_are_replaced(new_target, post
 
 @only_postgresql
 def test_an_ordinary_user_can_replace_tables(new_target, postgres, caplog):
-    rights = "GRANT USAGE ON SCHEMA public TO plain; GRANT SELECT, INSERT, UPDATE, DELETE ON parent, child TO plain"
+    rights = "GRANT ALL ON SCHEMA public TO plain; GRANT SELECT, INSERT, UPDATE, DELETE ON parent, child TO plain"
     url = new_target(f"{FAMILY} CREATE ROLE plain LOGIN PASSWORD 'plain'; {rights}")
     advice = "GRANT SET ON PARAMETER session_replication_role TO"
     with replica_at(url.replace(f"postgres:{postgres.password}", "plain:plain")) as replica:
@@ -347,3 +402,87 @@ def test_a_cascade_is_not_repeated_on_an_equal_row_without_a_key(new_target):
     with replica_at(url, foreign_keys=False) as replica:
         replica.commit(shift)
         assert replica.rows("t") == [(2,), (3,)]
+
+
+@pytest.mark.parametrize(
+    ("declared", "field"), [("int[]", None), ("int[]", INTEGERS), ("text", INTEGERS), ("boolean[]", None)]
+)
+def test_an_array_of_only_nulls_may_have_had_several_dimensions(new_target, declared, field):
+    """The connector sends {{1,2},{3,4}} like {NULL,NULL}."""
+    url, matrix = new_target(f"CREATE TABLE t (id int PRIMARY KEY, v {declared})"), insert("t", id=3, v=[None, None])
+    with replica_at(url) as replica:
+        replica.commit([with_field(insert("t", id=1, v=[]), field), with_field(insert("t", id=2, v=[None, 1]), field)])
+        with pytest.raises(CannotApply, match=r"column 'v' has only nulls.*--exclude-column public\.t\.v"):
+            replica.commit([with_field(matrix, field)])
+    with replica_at(url, exclude_columns=["public.t.v"]) as replica:
+        replica.commit([matrix])
+        assert replica.rows("t", "id") == [(1,), (2,), (3,)]
+
+
+@only_postgresql
+def test_an_array_of_only_nulls_is_stored_if_it_must_have_one_dimension(new_target):
+    url = new_target("CREATE TABLE t (id int PRIMARY KEY, v int[] CHECK (array_ndims(v) <= 2), words text[])")
+    changes = [insert("t", id=1, v=[None], words=[None])]
+    with replica_at(url) as replica:
+        with pytest.raises(CannotApply, match="only nulls") as raised:
+            replica.commit(changes)
+        replica.run(re.search("run (ALTER .*) there", raised.value.remedy)[1])
+    with replica_at(url) as replica:
+        replica.commit(changes)
+        assert replica.rows("t") == [(1, [None], [None])]
+
+
+@pytest.mark.parametrize("restarts", [True, False])
+def test_a_new_type_stops_until_a_snapshot_has_the_rewritten_values(new_target, restarts):
+    """The source has run ALTER v TYPE bigint USING v * 100."""
+    url, old = new_target("CREATE TABLE t (id int PRIMARY KEY, v bigint)"), with_field(insert("t", id=1, v=5), INT)
+    new = [with_field(insert("t", id=n, v=500), BIGINT) for n in (1, 2, 3)]
+    with replica_at(url) as replica:
+        replica.commit([old] * restarts)
+    with replica_at(url) as replica:
+        with pytest.raises(CannotApply, match=r"shop:2 .*'v' has changed from int32 to int64.*--resync"):
+            replica.commit([old] * (not restarts), [new[1]])
+        replica.commit([truncate("t"), *new[:2]], is_snapshot=True)
+        replica.commit([new[2]])
+        assert replica.rows("t") == [(1, 500), (2, 500), (3, 500)]
+
+
+def test_a_wider_type_is_confirmed_once_and_other_changes_of_a_schema_need_nothing(new_target):
+    url = new_target("CREATE TABLE t (id int PRIMARY KEY, v bigint, more int)")
+    fields = [INT, INT | {"optional": True, "default": 1}, BIGINT, BIGINT]
+    rows = [[with_field(insert("t", id=n, v=n), field)] for n, field in enumerate(fields)]
+    rows[1][0].schema["more"] = INT
+    with replica_at(url) as replica, pytest.raises(CannotApply, match="--skip shop:3:types"):
+        replica.commit(*rows[:3])
+    with replica_at(url, skip=["shop:3:types"]) as replica:
+        replica.commit(*rows[:3])
+    with replica_at(url) as replica:
+        replica.commit(rows[3])
+        assert replica.rows("t", "v") == [(0,), (1,), (2,), (3,)]
+
+
+def test_without_schemas_a_new_type_in_the_target_stops(new_target):
+    with replica_at(new_target("CREATE TABLE t (id int PRIMARY KEY, v numeric(8,2))")) as replica:
+        replica.commit([insert("t", id=1, v="MDk=")])
+        replica.run("ALTER TABLE t DROP v", "ALTER TABLE t ADD v numeric(10,4)")
+        with pytest.raises(CannotApply, match=r"'v' has changed from numeric\(8,2\) to numeric\(10,4\)"):
+            replica.commit([insert("t", id=2, v="MDk=")])
+
+
+@pytest.mark.parametrize("row", [{"n": None}, {"n": 1, "v": "1.10"}, {"n": 1, "v": {"secret": 1}}])
+def test_an_error_has_no_values_of_the_row(new_target, row):
+    with replica_at(new_target("CREATE TABLE t (id int PRIMARY KEY, note text, n int NOT NULL, v int)")) as replica:
+        with pytest.raises(CannotApply) as raised:
+            replica.commit([insert("t", id=1, note="secret", **row)])
+        assert not re.search(r"secret|1\.10", str(raised.value))
+
+
+def test_a_column_that_was_excluded_needs_a_snapshot(new_target):
+    url, rows = new_target("CREATE TABLE t (id int PRIMARY KEY, v int)"), [insert("t", id=n, v=n) for n in (1, 2)]
+    with replica_at(url, exclude_columns=["t.v"]) as replica:
+        replica.commit(rows[:1])
+    with replica_at(url) as replica:
+        with pytest.raises(CannotApply, match=r"'v' was excluded.*--resync"):
+            replica.commit(rows[1:])
+        replica.commit([truncate("t"), *rows], is_snapshot=True)
+        assert replica.rows("t") == [(1, 1), (2, 2)]

@@ -16,6 +16,10 @@ TABLES = ("parent", "child")
 PARTITIONS = """PARTITION BY RANGE (id);
 CREATE TABLE low PARTITION OF parent FOR VALUES FROM (0) TO (4); CREATE TABLE high PARTITION OF parent DEFAULT"""
 
+TRIGGER = """CREATE TABLE log (id serial PRIMARY KEY);
+CREATE FUNCTION logged() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN INSERT INTO log DEFAULT VALUES; RETURN NEW; END';
+CREATE TRIGGER logged BEFORE INSERT ON parent FOR EACH ROW EXECUTE FUNCTION logged();"""
+
 
 def schema_of(on_update, on_delete, has_key, *, is_partitioned):
     link = f"REFERENCES parent ON UPDATE {on_update} ON DELETE {on_delete} DEFERRABLE INITIALLY DEFERRED"
@@ -32,6 +36,7 @@ def random_statement(rng):
             f"INSERT INTO child SELECT {rng.randrange(30)}, id FROM parent WHERE id = {other}",
             f"UPDATE parent SET id = {other} WHERE id = {one}",
             f"UPDATE parent SET id = {other} WHERE id = {one}; INSERT INTO parent VALUES ({one})",
+            f"UPDATE parent SET id = {other} WHERE id = {one}; UPDATE parent SET id = {one} WHERE id = {other}",
             f"DELETE FROM parent WHERE id = {one}",
             f"DELETE FROM child WHERE id % 8 = {one}",
         ]
@@ -40,6 +45,8 @@ def random_statement(rng):
 
 def change_of(written, has_key, *, is_partitioned):
     old, new = old_and_new(written)
+    if written.table == "public.log":
+        return Change(written.table, written.op, new, old, new)
     is_child = written.table == "public.child"
     if is_child and old:
         old = {"up": None} | old  # test_decoding omits the nulls of an old row
@@ -51,7 +58,7 @@ def change_of(written, has_key, *, is_partitioned):
 def history(request, postgres):
     """The foreign key's properties, and random transactions with the tables' rows after each."""
     rng = random.Random(str(request.param))
-    schema = schema_of(*request.param, is_partitioned=True) + "ALTER TABLE child REPLICA IDENTITY FULL"
+    schema = schema_of(*request.param, is_partitioned=True) + TRIGGER + "ALTER TABLE child REPLICA IDENTITY FULL"
     transactions = [[random_statement(rng) for _ in range(rng.choice([1, 4]))] for _ in range(300)]
     return request.param, random_history(postgres, f"moves_{request.param_index}", schema, TABLES, transactions)
 
@@ -60,7 +67,8 @@ def test_each_state_equals_that_of_the_source(history, new_target, kind):
     """SQLite has a plain table, as with `publish.via.partition.root`."""
     (on_update, on_delete, has_key), commits = history
     shape = {"is_partitioned": kind == "postgresql"}
-    url, rng, at, stops = new_target(schema_of(on_update, on_delete, has_key, **shape)), random.Random(0), 0, []
+    url = new_target(schema_of(on_update, on_delete, has_key, **shape) + "CREATE TABLE log (id int PRIMARY KEY)")
+    rng, at, stops = random.Random(0), 0, []
     with replica_at(url) as replica, replica_at(url, foreign_keys=False) as unchecked:
         while batch := commits[at : at + rng.choice([1, 2, 6])]:
             transactions = [[change_of(each, has_key, **shape) for each in commit] for commit, _ in batch]

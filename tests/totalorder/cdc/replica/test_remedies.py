@@ -100,7 +100,7 @@ def test_a_long_number_needs_a_text_column_and_a_snapshot_with_schemas(new_targe
 @only_postgresql
 def test_an_ordinary_user_can_turn_off_foreign_keys_after_the_advised_grant(new_target, postgres):
     url = new_target("""CREATE TABLE t (id int PRIMARY KEY, parent int REFERENCES t);
-    CREATE ROLE loader LOGIN PASSWORD 'loader'; GRANT USAGE ON SCHEMA public TO loader; GRANT ALL ON t TO loader""")
+    CREATE ROLE loader LOGIN PASSWORD 'loader'; GRANT ALL ON SCHEMA public TO loader; GRANT ALL ON t TO loader""")
     url, orphan = url.replace(f"postgres:{postgres.password}", "loader:loader"), [insert("t", id=1, parent=5)]
     with replica_at(url) as replica, pytest.raises(CannotApply, match="--no-foreign-keys"):
         replica.commit(orphan)

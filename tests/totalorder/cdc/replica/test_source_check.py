@@ -9,6 +9,7 @@ from waiting import wait_until
 
 from totalorder.cdc.check import check_settings
 from totalorder.cdc.source.databases import check_databases
+from totalorder.cdc.source.problems import SourceCheck
 from totalorder.cdc.source.selection import Selection
 from totalorder.cli.app import main
 from totalorder.demo.cdc.postgres import Postgres
@@ -26,6 +27,13 @@ PUBLISH = "CREATE PUBLICATION dbz_publication"
 def url(postgres):
     postgres.create(SOURCE, "CREATE ROLE connector")
     return postgres.url(SOURCE)
+
+
+@pytest.fixture(autouse=True)
+def _without_rewrites(request, monkeypatch):
+    """The table of rewrites would be in the advice and the publication of every test."""
+    if "rewrit" not in request.node.name:
+        monkeypatch.setattr(SourceCheck, "_rewrites", lambda _: ())
 
 
 @pytest.fixture
@@ -75,6 +83,22 @@ def test_the_advised_statement_corrects_the_source(sql, check, schema, named):
     assert named in problem
     sql(advised_sql(problem))
     assert not check()
+
+
+@pytest.mark.parametrize("is_published", [True, False])
+def test_the_advised_trigger_records_each_rewrite_of_a_published_table(sql, url, is_published):
+    sql(f"{PARTS} ALTER TABLE t ADD v int; CREATE TABLE other (id int PRIMARY KEY)")
+    sql(f"{PUBLISH} FOR TABLE t WITH (publish_via_partition_root)" if is_published else "SELECT")
+    settings = {"publication.autocreate.mode": "disabled"}
+    for _ in range(2):
+        sql(advised_sql(problems(url, settings, tables=["t"])[-1]))
+    assert not problems(url, settings, tables=["t"])
+    assert "filters leave it out" in problems(url, settings | ONLY_T, tables=["t"])[0]
+
+    sql("ALTER TABLE other ALTER id TYPE bigint; ALTER TABLE t ADD w int DEFAULT 1")
+    assert not sql("TABLE totalorder_rewrites")
+    sql("ALTER TABLE t ALTER v TYPE int USING v * 100; ALTER TABLE t ADD x float DEFAULT random()")
+    assert sql("SELECT name FROM totalorder_rewrites") == [("public.part",)] * 2
 
 
 def test_the_connectors_user_and_publication_are_checked(sql, url):

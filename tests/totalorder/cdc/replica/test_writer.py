@@ -84,7 +84,7 @@ def test_random_transactions_with_cascades_give_the_states_of_the_source(history
 
 def test_many_transactions_need_few_statements(new_target):
     with replica_at(new_target(SHOP)) as replica:
-        replica.commit([insert("customers", id=0, name="", note="")])
+        replica.commit([insert("customers", id=0, name="", note=""), insert("orders", id=0), delete("orders", 0)])
         statements = []
         event.listen(replica.target.connection, "before_cursor_execute", lambda *given: statements.append(given[2]))
         replica.commit(
@@ -123,12 +123,12 @@ def test_an_update_of_a_row_that_a_cascade_deleted_is_accepted_only_before_its_d
     with replica_at(new_target(SHOP)) as replica:
         replica.commit(rows)
         replica.commit([*moved, delete("orders", 7)])
-        replica.commit([rows[0], rows[2]])
+        replica.commit([rows[0], rows[2], insert("orders", id=8, customer=1)])
         with pytest.raises(
             CannotApply, match=r"shop:4 to public.orders: the target has no row with the key .*snapshot"
         ):
-            replica.commit(moved)
-        assert replica.rows("orders") == [(7, 1)]
+            replica.commit([*moved, delete("orders", 8)])
+        assert replica.rows("orders") == [(7, 1), (8, 1)]
 
 
 @pytest.mark.parametrize(
