@@ -106,7 +106,7 @@ class _Trials:
     def prepare(self, parts: Collection[str]) -> None:
         """Starts the region's export and each service once, because a new id needs the job."""
         progress("Starting the export and the services")
-        self._regions.start_export(_NEAR, "--start=now")
+        self._regions.start_export(_NEAR)
         self._lasting.append(self._regions.active_export(_NEAR))
         number = self._plan.services if "bytes" in parts else 1
         self._stop(*self._start_services(number))

@@ -32,6 +32,7 @@ SUBSCRIBER_ID = os.environ.get("SUBSCRIBER_ID", "ledger")
 DOMAIN = os.environ.get("DOMAIN", "bank")
 TOPICS = os.environ["TOPICS"].split(",") if os.environ.get("TOPICS") else ["deposits", "transfers"]
 EXPORT = os.environ.get("EXPORT") or None  # in a region: the id of the export that writes the ordered topic
+INITIAL = os.environ.get("INITIAL", "earliest")  # on a copy of a database: "stored:ID"
 FEDERATION = os.environ.get("FEDERATION")  # without an export: the file of the sites to read directly
 SOURCE: dict[str, Any] = (
     {"federation": FEDERATION, "home": os.environ.get("HOME_SITE")}
@@ -121,7 +122,7 @@ def new_subscriber() -> to.AsyncSubscriber[to.TypedEvent[Deposit]]:
         TOPICS,  # deposits and transfers
         id=SUBSCRIBER_ID,
         **SOURCE,  # the domain and its brokers
-        initial="earliest",
+        initial=INITIAL,
         live=True,
         standby=True,  # another worker takes over if this one dies
         positions=store,  # commits with the handler's writes

@@ -23,15 +23,15 @@ from totalorder.local.broker import LocalBroker
 
 ROOT = Path(__file__).parents[2]
 TOPICS = ["deposits", "transfers"]
-FROM_EARLIEST = """
-import functools, totalorder
-totalorder.Service = functools.partial(totalorder.Service, initial="earliest")
+WITH_INITIAL = """
+import functools, os, totalorder
+totalorder.Service = functools.partial(totalorder.Service, initial=os.environ["INITIAL"])
 """
 """The page tells the reader to add this argument."""
 
 
 def commands_in(text):
-    return re.findall(r"^ {4,}(?:\$ )?((?:totalorder|pg_dump|psql|EXPORT|SERVICE|DOMAIN=).*)", text, re.MULTILINE)
+    return re.findall(r"^ {4,}(?:\$ )?((?:totalorder|pg_dump|psql|EXPORT|INITIAL=|DOMAIN=).*)", text, re.MULTILINE)
 
 
 class Page:
@@ -72,8 +72,8 @@ class Operator(ExitStack):
         """Run commands in a region. `written_for` is the region that they name in its place."""
         for written in commands:
             command = moved(written, written_for or region, region)
-            if command == "SERVICE":
-                self.start_bank(region)
+            if command.endswith(" SERVICE"):
+                self.start_bank(region, initial=command.split()[0].removeprefix("INITIAL="))
                 continue
 
             is_lasting = command.startswith("EXPORT") and not re.search("--catch-up-from|--verify", command)
@@ -124,14 +124,14 @@ class Operator(ExitStack):
         assert self._exports[region].wait(BOUND_S) == 0
         self.run(["EXPORT"], region)
 
-    def start_bank(self, region, *, is_regional=True):
+    def start_bank(self, region, *, is_regional=True, initial="complete"):
         words = self._local(moved(self.page.service, "eu", region)).split()
         settings = dict(word.split("=", 1) for word in words if "=" in word)
         if is_regional:
             settings["SUBSCRIBER_ID"] = f"ledger.{settings['REPLICA']}"  # for the bank that calls `run`
         else:
             settings = {name: settings[name] for name in ("DOMAIN", "KAFKA_SERVERS", "DATABASE_URL")}
-        self.banks[region] = Uvicorn(self._folder, 1, settings)
+        self.banks[region] = Uvicorn(self._folder, 1, settings | {"INITIAL": initial})
         self.callback(self.banks[region].kill)
 
     def stop_bank(self, region):
@@ -212,7 +212,7 @@ def add_a_region(operator):
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("bank", [ROOT / "docs/cookbook/bank.py", BANK], ids=["cookbook", "parking"])
 def test_a_bank_grows_to_three_regions_by_the_pages_commands(tmp_path, bank):
-    (tmp_path / "bank.py").write_text(FROM_EARLIEST + bank.read_text(encoding="utf-8"), encoding="utf-8")
+    (tmp_path / "bank.py").write_text(WITH_INITIAL + bank.read_text(encoding="utf-8"), encoding="utf-8")
     with Operator(tmp_path) as operator:
         operator.rent("eu")
         servers = "-b kafka.eu.example:9092"

@@ -74,8 +74,9 @@ def run(
         _option(
             "--start",
             "Where a new export starts. published:TIME is a time of publication, and a plain time that of the stamps. "
-            "stored:ID is the position of that service in --database. An export that has a saved position resumes "
-            "there instead.  [default: now]",
+            "stored:ID is the position of that service in --database, which is then moved to the ordered topic. An "
+            "export that has a saved position resumes there instead.  [default: the first event, or an error if Kafka "
+            "has deleted it]",
             "now|earliest|saved|POSITION|TIME",
         ),
     ] = None,
@@ -133,7 +134,7 @@ def run(
         _option(
             "--peer",
             "With --federation: another region's ordered topic. --verify compares with it instead of the sites. "
-            "Repeatable.",
+            "A running export uses it to find the peer's topic for its services. Repeatable.",
             "SITE[/TOPIC]",
         ),
     ] = None,
@@ -293,13 +294,16 @@ def _export(settings: "ExportSettings", *, resets: bool) -> None:
     from totalorder.export.growth import resolved_start
     from totalorder.export.loop import Export
     from totalorder.export.monitoring import ExportMetrics
+    from totalorder.export.stored import Stored
     from totalorder.monitoring.server import serving
     from totalorder.monitoring.subscribers import SubscriberCollector
     from totalorder.sites.federation import Federation as Sites
 
-    start = resolved_start(settings, _start_of(settings), resets=resets)
+    given = _start_of(settings)
+    start = resolved_start(settings, given, resets=resets)
+    database = given if isinstance(given, Stored) else None
     subscribers = SubscriberCollector()
-    export = Export(settings, start, resets=resets, on_start=subscribers.add)
+    export = Export(settings, start, resets=resets, database=database, on_start=subscribers.add)
 
     def stop() -> bool:
         export.stop()

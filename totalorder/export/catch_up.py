@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 
 from totalorder.errors import EventsLost, Fenced, SettingsError, StateError
 from totalorder.export import copies, records
+from totalorder.export.handover import hand_over, is_handed_over
 from totalorder.export.peers import (
     KafkaCopy,
     Peer,
@@ -31,7 +32,8 @@ from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sites.core.saved import KEY_PREFIX
 from totalorder.sites.core.schedule import topic_names
 from totalorder.sites.federation import Federation
-from totalorder.subscriber import Reader
+from totalorder.subscriber import Position, Reader
+from totalorder.subscriber.api.ordered_records import PARTIAL
 
 _FROM_BACKUP = "`--start stored:SERVICE_ID --database BACKUP`, for a backup of the peer's database"
 
@@ -55,7 +57,8 @@ def catch_up(settings: ExportSettings, source: str, start: Any = None) -> Caught
         _check_selection(settings, federation, place, peer, own)
         membership = read_membership(federation, [home_of(settings, federation), place.site.name])
         copies.check_within_seals(peer, membership)
-        after = _last_applied(start, place, peer, settings) if isinstance(start, Stored) else None
+        is_pending = isinstance(start, Stored) and not (own and is_handed_over(start, settings, own.topic_id))
+        applied, after = _last_applied(start, place, peer, settings) if is_pending else (None, None)
         if own is None and after is None:
             after = _before_first(start, peer)
 
@@ -82,16 +85,23 @@ def catch_up(settings: ExportSettings, source: str, start: Any = None) -> Caught
             if copied or position is None or position.compare(peer.position) != 1:
                 append_from(peer, topic, row)
                 position = peer.position
+
+        # 5. Let the database continue with the record after its last one.
+        if applied is not None and after is not None:
+            hand_over(start, applied, settings, topic.state.topic_id, after)
     return CaughtUp(copied, copies.unreached_seals(position, membership))
 
 
 def append_from(peer: copies.Copy, topic: OrderedTopic, row: State) -> None:
     """Appends the peer's records that follow the topic's last one. `row` is the rest of the saved position."""
     state = topic.state
+    state.partial |= peer.state.partial
     if peer.state.since > state.sequence:  # the export refuses to run before it has these records
         state.since, state.origin, state.since_change = peer.state.since, peer.state.origin, True
     for batch, position in copies.transactions(peer, state.sequence):
         topic.write_copies(batch)
+        if state.sequence == peer.state.sequence and peer.state.next_start is not None:
+            state.note_start(peer.state.next_start)
         topic.commit(row | {"position": str(position)})
 
 
@@ -151,6 +161,8 @@ def _start_after(state: TopicState, peer: KafkaCopy, after: int) -> None:
     origin = copies.position_after(peer, after)
     state.sequence = state.since = after
     state.origin = None if origin is None else str(origin)
+    if after:
+        state.note_start(PARTIAL)
 
 
 def _before_first(start: Any, peer: KafkaCopy) -> int:
@@ -168,17 +180,17 @@ def _before_first(start: Any, peer: KafkaCopy) -> int:
 
 
 def _check_start(own: KafkaCopy, after: int | None) -> None:
-    if after is not None and own.first != after + 1:
+    if after is not None and own.first > after + 1:
         raise StateError(
             f"Target does not match the database: {own.label} starts at record {own.first}, but the database needs "
             f"the records from {after + 1} on",
-            remedy="To continue this topic, leave out --start and --database. To rebuild it for this database, first "
-            "delete it and its position topic",
+            remedy="Restore a newer backup, and run this command again. To start the topic earlier instead, delete "
+            "it and its position topic, restore all databases again, and give the oldest one first",
         )
 
 
-def _last_applied(start: Stored, place: Peer, peer: KafkaCopy, settings: ExportSettings) -> int:
-    """Returns the number of the peer's last record that has taken effect in the database."""
+def _last_applied(start: Stored, place: Peer, peer: KafkaCopy, settings: ExportSettings) -> tuple[Position, int]:
+    """Returns the database's position, and the number of the peer's last record that has taken effect in it."""
     site, domain = place.site, _domain_of(start, place)
     service = start.service(domain, site.bootstrap_servers, site.kafka, settings.start_timeout_s)
     if service.choice.topics != {place.topic}:
@@ -200,7 +212,7 @@ def _last_applied(start: Stored, place: Peer, peer: KafkaCopy, settings: ExportS
             f"Database does not match the peer: its position is not at a record that {peer.label} has",
             remedy="Take a new backup, and give that instead of a database that is in use",
         )
-    return after
+    return service.position, after
 
 
 def _domain_of(start: Stored, place: Peer) -> str:

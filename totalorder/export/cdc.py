@@ -9,12 +9,13 @@ from totalorder.cdc import Cursor, Transaction, Transactions
 from totalorder.cdc.assembly.rows import RECORDS, Changes
 from totalorder.cdc.resync import parse_time
 from totalorder.cdc.topics import check_schemas, checked_tables, subscribed
-from totalorder.errors import SettingsError
+from totalorder.errors import EventsLost, SettingsError
 from totalorder.export.feed import BATCH_EVENTS, SAVED, Batch, Restart, subscriber_options
 from totalorder.export.settings import ExportSettings
 from totalorder.export.sources import check_sources
 from totalorder.export.topic import OrderedTopic
 from totalorder.subscriber import Event, Subscriber
+from totalorder.subscriber.api.ordered_records import PARTIAL
 from totalorder.subscriber.live_position import LiveMismatch, confirmed_of
 
 TRANSACTION = "totalorder.transaction"
@@ -26,8 +27,11 @@ _MAX_BYTES = 16 << 20
 class _TopicCursors:
     """Saves the cursor in the ordered topic's transactions. It has the methods of SqlCursors."""
 
-    def __init__(self, topic: OrderedTopic, prefix: str, tables: list[str], *, by_stamps: bool) -> None:
+    def __init__(
+        self, topic: OrderedTopic, prefix: str, tables: list[str], *, by_stamps: bool, is_partial: bool
+    ) -> None:
         """With `by_stamps`, reading starts at the last stamped position. The cursor's marks prevent repeats."""
+        self._is_partial = is_partial
         self._topic, self._fixed, self._by_stamps = topic, {"prefix": prefix, "tables": tables}, by_stamps
         self._committed = 0
 
@@ -41,6 +45,11 @@ class _TopicCursors:
     def claim(self, start: Cursor, generation: int, *, resets: bool) -> Cursor:  # noqa: ARG002
         """Fence earlier writers, and return their last cursor."""
         saved = self._topic.take_over()
+        if resets:
+            self._topic.note_reset(repeats=True)
+        elif saved is None and self._is_partial:
+            self._topic.state.note_start(PARTIAL)
+        self._topic.state.partial |= self._is_partial
         cursor = start if resets or saved is None else Cursor.parse(saved["cdc"]["cursor"])
         self.advance(cursor)
         return cursor
@@ -86,6 +95,9 @@ class CdcFeed:
         self._exclude = [*settings.exclude_tables, *(name for name in own if "." in name and not self._listed)]
         self._resync = None if settings.resync is None else parse_time(settings.resync)
         self.stands_by = settings.standby and not resets
+        self._accepts_rest = start == "earliest"
+        """Whether the user accepts a new topic that lacks the connector's first records."""
+        self._lacks_history = False
         self._by_stamps = self._has_failed = False
         self._last: Transaction | Event | None = None
         """The last item of the open Kafka transaction, unless that holds part of a later one."""
@@ -98,6 +110,8 @@ class CdcFeed:
     def prepare(self) -> None:
         """See Feed."""
         check_sources(self._settings, self._topic, subscribed(self._tables, self._exclude, self._also))
+        if self._start != SAVED:
+            self._topic.check_may_go_back()
         saved = self._topic.prepare()
         if saved is not None and saved.get("cdc", {}).get("prefix") != self._prefix:
             raise SettingsError(
@@ -109,14 +123,18 @@ class CdcFeed:
     def open(self) -> Iterator[Subscriber[Any]]:
         """See Feed."""
         settings, self._last = self._settings, None
+        is_partial = self._lacks_history or bool(settings.skip)
         try:
             with _RawTransactions(
-                _TopicCursors(self._topic, self._prefix, self._listed, by_stamps=self._by_stamps),
+                _TopicCursors(
+                    self._topic, self._prefix, self._listed, by_stamps=self._by_stamps, is_partial=is_partial
+                ),
                 self._tables,
                 exclude=self._exclude,
                 also=self._also,
                 domain=settings.domain,
                 start=self._start,
+                require_snapshot=False if self._lacks_history else None,
                 skip=settings.skip,
                 resync=self._resync,
                 bootstrap_servers=settings.bootstrap_servers,
@@ -129,6 +147,11 @@ class CdcFeed:
                     yield self._stream.subscriber
                 finally:
                     self._topic.abort()
+        except EventsLost as error:
+            if not self._accepts_rest or self._lacks_history or self._topic.read() is not None:
+                raise
+            self._lacks_history = True
+            raise Restart(f"{error.what}. {self._topic.name} will be marked as partial") from None
         except LiveMismatch as error:  # the commit order does not depend on the stamps
             self._by_stamps = True
             raise Restart(error.what) from None

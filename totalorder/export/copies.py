@@ -16,11 +16,12 @@ from totalorder.export.state import TopicState
 from totalorder.kafka.transport import Record
 from totalorder.sites.core.membership import Membership
 from totalorder.sites.core.position import FederationPosition
+from totalorder.subscriber.api.ordered_records import START
 
 REBUILD = (
     "Rebuild this region from a peer: stop its export and services, delete the ordered topic and its position topic, "
-    "restore a backup of the peer's database, and run this command once with `--catch-up-from SITE --start "
-    "stored:SERVICE_ID --database BACKUP` (docs/operations/regions.md#rebuild-a-region)"
+    "restore a backup of each service's database from the peer, and run this command for each, the oldest first, with "
+    "`--catch-up-from SITE --start stored:SERVICE_ID --database RESTORED` (docs/operations/regions.md#rebuild-a-region)"
 )
 _DIFFERENT = f"One of the two has left the order: the region that was sealed, or that skipped a loss alone. {REBUILD}"
 _BATCH_RECORDS, _BATCH_BYTES = 2_000, 8 << 20
@@ -118,7 +119,7 @@ def _check_equal(own: Copy, mine: Record, peer: Copy, theirs: Record) -> None:
 def _content(record: Record) -> object:
     if records.is_marker(record.headers):
         return _source(record)
-    return record.key, record.value, [pair for pair in record.headers if pair[0] != records.POSITION]
+    return record.key, record.value, [pair for pair in record.headers if pair[0] not in (records.POSITION, START)]
 
 
 def _source(record: Record) -> str:

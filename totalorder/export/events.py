@@ -1,11 +1,11 @@
 """`EventFeed`: feeds an ordered topic from a Subscriber whose position is saved in the same transactions."""
 
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from itertools import islice
 from typing import Any
 
-from totalorder.errors import EventsLost, HistoryLost, SettingsError, StateError, StoreUnavailable, WireError
+from totalorder.errors import Error, EventsLost, HistoryLost, SettingsError, StateError, StoreUnavailable, WireError
 from totalorder.export import records
 from totalorder.export.feed import BATCH_EVENTS, SAVED, Batch, Restart, subscriber_options
 from totalorder.export.integrity import NEW_TOPIC
@@ -16,22 +16,28 @@ from totalorder.kafka.producing.writer import TransactionLost
 from totalorder.kafka.transport import NeedsRepair
 from totalorder.sequencer.wire.slices.records import topic_ref
 from totalorder.sites.consumer import FederationSource
+from totalorder.sites.core.position import FederationPosition
 from totalorder.sites.subscribing import FederationSubscriptionSource
 from totalorder.subscriber import LivePosition, Position, Subscriber, parse_position
 from totalorder.subscriber.api.event_stream import StreamInternals
+from totalorder.subscriber.api.ordered_records import PARTIAL
 from totalorder.subscriber.api.selection import Selection
 from totalorder.subscriber.batch import EventBatch
-from totalorder.subscriber.live_position import LiveMismatch, RecordRef, confirmed_of, scope_of
+from totalorder.subscriber.live_position import LiveMismatch, RecordRef, compare, confirmed_of, scope_of
 from totalorder.subscriber.monitoring.monitor import Changed
 from totalorder.subscriber.positions.kafka import KafkaPositions, KafkaTransaction
 from totalorder.subscriber.positions.store import Holder, Storable
+from totalorder.subscriber.session.resume.completeness import HistoryCompacted, HistoryIncomplete, LateTopic
 
+_COMPLETE = "complete"
 _SLICE_S = 1.0
 """How long a commit waits for the rest of a slice. The site's thread normally has it already."""
 
 
 class _ExportPositions(KafkaPositions):
     """The position store in an ordered topic's transactions. It lets no start position cause a repeat."""
+
+    _marks_partial = True
 
     def __init__(self, topic: OrderedTopic, scope: int | None) -> None:
         self._use(topic, adopt=False)
@@ -42,6 +48,8 @@ class _ExportPositions(KafkaPositions):
         """Whether the export is new, and starts at the offsets of a consumer group."""
         self.is_forced = False
         """Whether that start replaces any saved position."""
+        self.is_moving = False
+        """Whether the next position that is written is that of a reset."""
         self._expected: str | None = None
         """The saved position from which that start was derived."""
         self._unconfirmed = 0
@@ -56,13 +64,20 @@ class _ExportPositions(KafkaPositions):
         has_start = self.start != SAVED or self.starts_at_group
         if has_start and (state := self._topic.state).scope is None and state.since == state.sequence:
             state.scope = self._scope  # it applies from the start, not only from the grant
+        if self._row is None and not self._topic.state.sequence:
+            if self.starts_at_group or self.start not in (SAVED, _COMPLETE):
+                self._topic.state.note_start(PARTIAL)
+            return
+        self.is_moving = self.is_forced
+        if (before := self._topic.state_in(self._topic.saved)) and before.scope not in (None, self._scope):
+            self._topic.state.partial |= self.start != SAVED  # only a reset can add a topic that has events
         if self.start == SAVED or self.is_forced or self._row is None:
             return
         if self._row["position"] != self._expected:
             self.start_at_saved(self._row["position"])
             raise Restart("another process has advanced this export")
         topic = self._topic
-        if (before := topic.state_in(topic.saved)) is not None:
+        if before is not None:
             topic.state.ahead = before.ahead  # also through a reset
             if self._unconfirmed:
                 for record in topic.checks.tail(before, self._unconfirmed):
@@ -80,10 +95,30 @@ class _ExportPositions(KafkaPositions):
         if self.start == SAVED and self._row is not None:
             self.start_at_saved(self._row["position"])
             raise Restart("a previous process did not finish its start")
+        self._note_move(position)
         return super().reset(holder, position)
+
+    def begin(self, holder: Holder, position: Storable) -> bool:
+        """See PositionStore."""
+        self._note_move(position)
+        return super().begin(holder, position)
+
+    def _note_move(self, position: Storable) -> None:
+        """Marks the topic's next event, unless a reset continues exactly after the last record."""
+        if not self.is_moving:
+            return
+        self.is_moving = False
+        ends = [text for text in (self._topic.newest_position, (self._row or {}).get("position")) if text]
+        if str(self.start) in ends:
+            return
+
+        orders = [_compare(position, end) for end in ends]
+        if 0 not in orders:
+            self._topic.note_reset(repeats=self.start != "now" and 1 not in orders)
 
     def move(self, holder: Holder, before: Storable, position: Storable, *, waits: bool, forward: bool = True) -> None:
         """See PositionStore. An optional write that fails leaves the Subscriber usable, and the loop reports it."""
+        self._note_move(position)
         try:
             super().move(holder, before, position, waits=waits, forward=forward)
         except TransactionLost as error:
@@ -101,6 +136,14 @@ class _ExportPositions(KafkaPositions):
         return self._open
 
 
+def _compare(position: Any, text: str) -> int | None:
+    """Like `compare`. The result is also None if the positions belong to different orders."""
+    with suppress(SettingsError):
+        other = parse_any_position(text)
+        return position.compare(other) if isinstance(position, FederationPosition) else compare(position, other)
+    return None
+
+
 class EventFeed:
     """The Feed of an export without `cdc`. It applies the filter itself, so that the position always advances."""
 
@@ -114,6 +157,8 @@ class EventFeed:
         self._selection, self._store = selection, _ExportPositions(topic, self._scope)
         self._writing: tuple[Batch, int] | None = None
         """The batch that is being written, and the sequence number before it."""
+        self._lacks_history = False
+        """Whether the start "earliest" has turned out not to be complete."""
         self._mismatch = ""
         """The last difference from the stamps. A federation finds a committed one again only after its start."""
 
@@ -125,6 +170,8 @@ class EventFeed:
     def prepare(self) -> None:
         """See Feed."""
         check_sources(self._settings, self._topic)
+        if self._resets and self._start not in (SAVED, "now"):
+            self._topic.check_may_go_back()
         saved = self._topic.prepare()
         if saved is not None and "cdc" in saved:
             raise SettingsError(
@@ -133,6 +180,8 @@ class EventFeed:
         self._store.starts_at_group = saved is None and self._settings.group is not None and not self._resets
         if self._store.starts_at_group:
             self._store.start = SAVED
+        elif saved is None and self._start == "earliest" and not self._resets and not self._lacks_history:
+            self._store.start = _COMPLETE
         elif saved is None or (self._resets and self._start != SAVED):
             self._store.start, self._store.is_forced = self._start, self._resets
         elif self._resets:
@@ -148,6 +197,7 @@ class EventFeed:
             with self._subscribe() as self._subscriber:
                 store.start, self._writing = SAVED, None
                 store.starts_at_group = False
+                store.is_moving = False
                 if self.stands_by and not stood_by:
                     raise Restart("the start is saved")
                 if (state := self._topic.state).scope != self._scope:
@@ -172,7 +222,8 @@ class EventFeed:
             )
             raise HistoryLost(error.what, remedy=remedy, start=error.start) from None
         except EventsLost as error:
-            if store.start != SAVED or store.starts_at_group or isinstance(error, NeedsRepair):
+            is_new = self._topic.read() is None
+            if is_new or store.start != SAVED or store.starts_at_group or isinstance(error, NeedsRepair):
                 raise
             remedy = "To write a loss marker and continue, add `--on-lost skip`"
             if settings.on_lost == "skip":
@@ -181,7 +232,7 @@ class EventFeed:
 
     def _subscribe(self) -> Subscriber[Any]:
         settings, store, topic = self._settings, self._store, self._topic
-        initial: Any = self._start if store.starts_at_group and self._start != SAVED else "now"
+        initial: Any = self._start if store.starts_at_group and self._start != SAVED else _COMPLETE
         try:
             return Subscriber(
                 **settings.source(),
@@ -198,6 +249,11 @@ class EventFeed:
             )
         except LiveMismatch as error:
             raise self._after_mismatch(error) from None
+        except (HistoryIncomplete, HistoryCompacted) as error:
+            raise self._without_history(error) from None
+        except LateTopic as error:
+            remedy = f"{NEW_TOPIC}. To add it from now on, run this command once with `--reset --start saved`"
+            raise SettingsError(error.what, remedy=remedy) from None
         except StateError as error:
             if not topic.is_active or store.start != SAVED or isinstance(error, WireError | HistoryLost):
                 raise
@@ -213,6 +269,18 @@ class EventFeed:
                 remedy="If the target has lost its last transactions, run this command once with `--reset --start "
                 f"saved` to write them again. If the domain was restored or recreated, its order differs. {NEW_TOPIC}",
             ) from None
+
+    def _without_history(self, error: Error) -> Exception:
+        """Returns the exception for a new export whose sources lack their first events."""
+        if self._store.start == _COMPLETE:
+            self._lacks_history = True
+            self._store.start = "earliest"
+            return Restart(f"{error.what}. {self._topic.name} will be marked as partial")
+
+        remedy = "To start without the whole history, give `--start earliest` or `--start now`"
+        if self._settings.federation is not None:
+            remedy = f"If another region has the events, use `--catch-up-from SITE`. {remedy}"
+        return type(error)(error.what, remedy=remedy)
 
     def _note_handled(self) -> None:
         """Records the events that the Subscriber drops for a consumer group, so that `verify` does not miss them."""

@@ -4,11 +4,13 @@ from collections.abc import Collection
 from contextlib import closing
 from typing import Any
 
-from totalorder.errors import SettingsError, StateError
+from totalorder.errors import Error, SettingsError, StateError
+from totalorder.export.handover import hand_over, is_handed_over
 from totalorder.export.limits import LOG
 from totalorder.export.peers import home_of, read_membership
 from totalorder.export.settings import ExportSettings
-from totalorder.export.sources import SourceDomain, domains_of
+from totalorder.export.sources import SourceDomain, domains_of, parse_any_position
+from totalorder.export.state import TopicState
 from totalorder.export.stored import Stored
 from totalorder.export.topic import OrderedTopic
 from totalorder.sequencer.wire.names import log_digest
@@ -51,6 +53,53 @@ def resolved_start(settings: ExportSettings, start: Any, *, resets: bool) -> Any
     converted = converted_position(position, site, domains, membership)
     LOG.info("starting after %s, which is %s in the federation", position, converted)
     return converted
+
+
+def continue_database(settings: ExportSettings, start: Stored, state: TopicState) -> None:
+    """Hands a database over to a topic that starts where it ends. It does nothing if that is done.
+
+    A failure is only logged. The export does not depend on the database, and the service refuses it.
+    """
+    try:
+        if start.rows() and not is_handed_over(start, settings, state.topic_id):
+            hand_over(start, _at_origin(settings, start, state), settings, state.topic_id, 0)
+    except Error as error:
+        LOG.warning("the database of %r cannot continue with %s: %s", start, settings.to, error)
+
+
+def _at_origin(settings: ExportSettings, start: Stored, state: TopicState) -> Position:
+    """Returns the database's position. Raises Error if an exported event lies between it and the topic's start."""
+    if state.since or state.origin is None:
+        raise _mismatch(settings, "was reset, changed or copied")
+    origin = parse_any_position(state.origin)
+    domains = domains_of(settings)
+
+    site = ""
+    if isinstance(origin, FederationPosition):
+        starts = {cursor.log: cursor for cursor in origin.cursors if cursor.g != UNKNOWN_G}
+        cursors = [starts[log] for row in start.rows().values() if (log := log_digest(row.log)) in starts]
+        if len(starts) != 1 or not cursors:
+            raise _mismatch(settings, "starts in another order")
+        site, origin_g = cursors[0].site, cursors[0].g
+    else:
+        origin_g = confirmed_of(origin).g
+
+    source = domains[site]
+    position = _of_service(start, source, settings.start_timeout_s)
+    first, last = sorted((position, position.at(origin_g)))
+    where: dict[str, Any] = {"domain": source.domain, "bootstrap_servers": source.servers, "kafka": source.kafka}
+    topics = sorted(source.choice.topics) or None
+    with Reader(topics, pattern=source.choice.pattern, start=first, until=last, warn_unseen=False, **where) as reader:
+        if next(iter(reader), None) is not None:
+            raise _mismatch(settings, f"starts after {position.at(origin_g)}, and the database is at {position}")
+    return position
+
+
+def _mismatch(settings: ExportSettings, what: str) -> StateError:
+    return StateError(
+        f"Target does not match the database: {settings.to} {what}",
+        remedy="Stop all services at the same event, or give this one an export of its own",
+    )
 
 
 def converted_position(

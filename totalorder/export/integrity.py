@@ -1,12 +1,14 @@
 """`TargetChecks`: refuses an ordered topic that no longer has exactly what its export has committed."""
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 
 from totalorder.errors import SettingsError, StateError
 from totalorder.export import records
+from totalorder.export.copies import REBUILD
 from totalorder.export.settings import MAX_PARTITIONS, ExportSettings
 from totalorder.export.state import TopicState
+from totalorder.kafka.kafka_python.topic_creation import APPEND_TIME, TIMESTAMP_TYPE
 from totalorder.kafka.producing.inspector import TopicInfo, TopicInspector
 from totalorder.kafka.transport import Record
 
@@ -28,7 +30,7 @@ class TargetChecks:
         if info is None or (state is not None and info.id != state.topic_id):
             raise StateError(
                 f"Target was {'deleted' if info is None else 'recreated'}: {name} no longer has the exported records",
-                remedy="To fill it again, run this command once with `--reset --start earliest`",
+                remedy=self._rebuild(),
             )
         if "compact" in info.configs.get("cleanup.policy", ""):
             raise SettingsError(
@@ -50,6 +52,28 @@ class TargetChecks:
                 remedy="Leave out --partitions, or export to a new topic",
             )
         return info
+
+    def check_timestamps(self, configs: Mapping[str, str]) -> None:
+        """Checks that a topic with these configs keeps its records' timestamps."""
+        if configs.get(TIMESTAMP_TYPE) == APPEND_TIME:
+            raise SettingsError(
+                f"Target replaces timestamps: {self._name} has {TIMESTAMP_TYPE}={APPEND_TIME}, so its consumers would "
+                "get other times than the events have, and each region its own",
+                remedy=f"Set {TIMESTAMP_TYPE}=CreateTime on the topic, with kafka-configs.sh if it exists",
+            )
+
+    def refill_refused(self) -> StateError:
+        """Returns the error for a reset that would write a deleted topic's events again."""
+        return StateError(
+            f"Reset would repeat events: {self._name} was deleted, and its consumers would take the same events for "
+            "new ones",
+            remedy=self._rebuild(),
+        )
+
+    def _rebuild(self) -> str:
+        if self._settings.federation is None:
+            return f"{NEW_TOPIC}, and let its consumers start with an empty state"
+        return f"{REBUILD}. Without a peer: {NEW_TOPIC}, and let its consumers start with an empty state"
 
     def newest(self, ranges: list[range]) -> tuple[int, str | None]:
         """Returns the highest sequence number among the partitions' last records and its position, or 0 and None."""
@@ -136,7 +160,10 @@ class TargetChecks:
 
     def _lost(self, where: str, ranges: list[range]) -> StateError:
         """With several partitions, going back would repeat the records of the others."""
+        remedy = self._continue_after(self.newest(ranges)[1] if len(ranges) == 1 else None)
+        if self._settings.federation is not None:  # records that are written again get other numbers than the peers'
+            remedy = self._rebuild()
         return StateError(
             f"Target has lost records: {where} ends before the last record that was committed to it",
-            remedy=f"{_CAUSE}. {self._continue_after(self.newest(ranges)[1] if len(ranges) == 1 else None)}",
+            remedy=f"{_CAUSE}. {remedy}",
         )

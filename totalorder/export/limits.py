@@ -8,7 +8,7 @@ from dataclasses import replace
 
 from totalorder.errors import Error
 from totalorder.export.state import TopicState
-from totalorder.kafka.kafka_python.topic_creation import APPEND_TIME, TIMESTAMP_TYPE, NewTopic
+from totalorder.kafka.kafka_python.topic_creation import NewTopic
 from totalorder.kafka.producing.inspector import TopicInfo, TopicInspector
 
 LOG = logging.getLogger("totalorder.export")
@@ -100,8 +100,6 @@ class TargetLimits:
 
     def times(self) -> tuple[float, float]:
         """Returns the oldest and the newest timestamp that the topic accepts and retains."""
-        if self._info.configs.get(TIMESTAMP_TYPE) == APPEND_TIME:
-            return -math.inf, math.inf
         now_ms = time.time() * 1000
         return now_ms - self._lowest(_PAST)[0], now_ms + self._lowest(_FUTURE)[0]
 

@@ -21,10 +21,12 @@ from totalorder.errors import (
 )
 from totalorder.export.events import EventFeed
 from totalorder.export.feed import SAVED, Feed, Restart
+from totalorder.export.growth import continue_database
 from totalorder.export.limits import LOG
 from totalorder.export.regions import remedies_of_regions
 from totalorder.export.responses import SyncResponses
 from totalorder.export.settings import ExportSettings
+from totalorder.export.stored import Stored
 from totalorder.export.topic import OrderedTopic
 from totalorder.kafka.producing.writer import MAX_ATTEMPTS, TransactionLost
 from totalorder.subscriber import Subscriber
@@ -54,6 +56,7 @@ class Export:
         settings: The export's settings.
         start: The parsed `settings.start`, or None.
         resets: Whether `run` only moves the export to `start`, and accepts the topic as it is.
+        database: The database that the topic continues, for `--start stored:ID`.
         on_start: Called with each Subscriber before it is polled.
 
     Attributes:
@@ -67,9 +70,11 @@ class Export:
         start: Any = None,
         *,
         resets: bool = False,
+        database: Stored | None = None,
         on_start: Callable[[Subscriber[Any]], object] = lambda _: None,
     ) -> None:
         self.settings, self._start, self._resets, self._on_start = settings, start, resets, on_start
+        self._database = database
         self.topic = OrderedTopic(settings, resets=resets)
         self.selection = None if settings.where is None else Selection(settings.where)
         self.state, self.polled_at = "starting", time.monotonic()
@@ -135,9 +140,18 @@ class Export:
         if not self._resets and self._start not in (None, SAVED) and self.topic.read() is not None:
             LOG.warning("--start has no effect: the export resumes at its saved position, which only --reset moves")
 
+    def _continue_database(self) -> None:
+        """It acts once, as soon as the topic has a saved start."""
+        if self._database is None or self._resets or (state := self.topic.state_in(self.topic.read())) is None:
+            return
+        database, self._database = self._database, None
+        continue_database(self.settings, database, state)
+
     def _run_feed(self) -> None:
         self.state = "standby" if self._feed.stands_by else "starting"
+        self._continue_database()
         with self._feed.open() as subscriber:
+            self._continue_database()
             if self._resets:
                 LOG.info("reset %s after record %d", self.topic.name, self.topic.state.sequence)
                 self.stop()

@@ -25,6 +25,7 @@ from totalorder.subscriber.api.ordered_records import (
     POSITION as POSITION,
     SEQUENCE as SEQUENCE,
     SITE as SITE,
+    START,
     TOPIC as TOPIC,
 )
 from totalorder.subscriber.batch import EventBatch, columns_of
@@ -56,10 +57,16 @@ def as_batch(items: Iterable[Event | Lost]) -> EventBatch[Any]:
     return LiveBatch(lost, listed[len(lost) :])
 
 
-def records_of(batch: EventBatch[Any], first: int, place: "Placement") -> Records:
-    """Returns a marker in every partition for each loss, and a record for each event, numbered from `first`."""
+def records_of(batch: EventBatch[Any], first: int, place: "Placement", start: str | None = None) -> Records:
+    """Returns a marker in every partition for each loss, and a record for each event, numbered from `first`.
+
+    With `start`, the first event gets that START header.
+    """
     numbers = np.arange(len(batch)) + first + len(batch.lost)
     keys, values, own = _payload(batch)
+    if start is not None and len(batch):
+        started = encode_headers((*batch[0].headers, (START, start.encode())))
+        own = concatenated([Spans.of([started]), own[1:]])
     bodies, times = bodies_of(keys, values, *_headers(batch, own, numbers)), batch.timestamp_ms
     found = Records(bodies, place.of_batch(batch, keys), times + (times == 0), numbers)
     if not batch.lost:
@@ -94,6 +101,14 @@ def bodies_of_copies(copies: Sequence[Record]) -> Spans:
     """Returns the bodies of records that were read from another ordered topic."""
     keys, values = Spans.of([one.key for one in copies]), Spans.of([one.value for one in copies])
     return bodies_of(keys, values, Spans.of([encode_headers(one.headers) for one in copies]))
+
+
+def with_start(copy: Record, start: str) -> Record:
+    """Returns a record of a federation's export with a START header. A loss marker has none."""
+    if is_marker(copy.headers):
+        return copy
+    at = -len(ADDED) - 1
+    return copy._replace(headers=(*copy.headers[:at], (START, start.encode()), *copy.headers[at:]))
 
 
 def label_of(record: Record) -> str:

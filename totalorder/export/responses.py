@@ -5,9 +5,11 @@ import time
 from collections.abc import Callable
 from typing import Any
 
+from totalorder.export.replicated import PeerResponses
 from totalorder.export.settings import ExportSettings
 from totalorder.export.sources import domains_of
 from totalorder.export.topic import OrderedTopic
+from totalorder.sites.subscribing import FederationSubscriptionSource
 from totalorder.subscriber import Subscriber
 from totalorder.subscriber.api.event_stream import StreamInternals
 from totalorder.subscriber.options import Options
@@ -28,13 +30,17 @@ class SyncResponses:
         self._topic, self._subscriber, self._source = topic, subscriber, StreamInternals(subscriber).source
         self._requested_at = -math.inf
         self._responder: Responder | None = None
+        self._peers: PeerResponses | None = None
 
         home = domains_of(settings).get(settings.home or "") if settings.cdc is None else None
         if home is not None and len(topic.state.first_offsets) == 1:
             where: dict[str, Any] = {"domain": home.domain, "bootstrap_servers": home.servers, "kafka": home.kafka}
-            clients = connect(Options(topics=None, start="saved", id=settings.id, **where))
+            options = Options(topics=None, start="saved", id=settings.id, **where)
+            clients = connect(options)
             me = Candidate(nonce=self._source.options.nonce, digest=EXPORT_DIGEST, description="")
             self._responder = Responder(*clients, me, self._open_call, self._committed)
+            if isinstance(self._source, FederationSubscriptionSource):
+                self._peers = PeerResponses(settings, topic, self._source, options)
 
     def _open_call(self, wake: Callable[[], object]) -> SyncCall:
         self._requested_at = time.monotonic()
@@ -57,3 +63,5 @@ class SyncResponses:
         """Stops responding."""
         if self._responder is not None:
             self._responder.close()
+        if self._peers is not None:
+            self._peers.close()

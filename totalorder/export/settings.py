@@ -44,9 +44,10 @@ class ExportSettings(BaseSettings):
     where: str | None = None
     """A content filter. Only matching events are exported."""
     start: str | None = None
-    """Where a new export starts: "now" (the default), "earliest", a position or a time. An export that has a saved
-    position resumes there instead, unless you give `--reset`. With that, "saved" keeps the position.
-    "stored:ID" starts after the last event that the service with this id has applied to `database`."""
+    """Where a new export starts: "now", "earliest", a position or a time. By default it starts at the first event, and
+    fails if Kafka has deleted that. An export that has a saved position resumes there instead, unless you give
+    `--reset`. With that, "saved" keeps the position. "stored:ID" starts after the last event that the service with
+    this id has applied to `database`, and moves the service's position there to the ordered topic."""
     database: str | None = Field(default=None, repr=False)
     """With `start = "stored:ID"`: the service's position store, as a SQLite file or a SQLAlchemy URL."""
     group: str | None = Field(default=None, min_length=1)
@@ -69,7 +70,7 @@ class ExportSettings(BaseSettings):
     receipts: bool = True
     """Whether to write delivery receipts, which audits use."""
     domain: str = "totalorder"
-    """The domain to read."""
+    """The domain to read. With `federation` and `database`: the domain of the ordered topic, if not the home's."""
     bootstrap_servers: str = "localhost:9092"
     """The brokers of the domain. They also hold the ordered topic unless `to_bootstrap_servers` is set."""
     federation: str | None = None
@@ -78,7 +79,8 @@ class ExportSettings(BaseSettings):
     """With `federation`: the site that stores the subscription. Services at that site can `sync` through it."""
     peers: Annotated[tuple[str, ...], NoDecode] = ()
     """With `federation`: other regions' ordered topics, as SITE, or as SITE/TOPIC if the name is not that of `to`.
-    `--verify` compares with them instead of the sites. `on_lost = "skip"` skips no loss if one of them is longer."""
+    `--verify` compares with them instead of the sites. `on_lost = "skip"` skips no loss if one of them is longer.
+    A running export uses them to find its peers' topics for its services."""
     control_key_file: str | None = None
     """A file whose first line is the key for signing requests, if the domain requires signatures."""
     to_bootstrap_servers: str | None = None

@@ -3,6 +3,7 @@
 from pydantic import BaseModel, ConfigDict
 
 from totalorder.sequencer.wire.slices.records import topic_ref
+from totalorder.subscriber.api.ordered_records import GAP, REPEAT
 from totalorder.subscriber.event import Event, Lost
 from totalorder.subscriber.live_position import RecordRef
 
@@ -27,6 +28,14 @@ class TopicState(BaseModel):
     since_change: bool = False
     retention: list[int] = []
     ahead: dict[str, int] = {}
+    partial: bool = False
+    next_start: str | None = None
+
+    def note_start(self, kind: str) -> None:
+        """Notes that the next event does not follow the last record. `kind` is the value of its START header."""
+        self.partial = True
+        if self.next_start is None or (self.next_start, kind) == (GAP, REPEAT):
+            self.next_start = kind
 
     def note_change(self, position: str | None) -> None:
         """Notes that other events are selected after this position, from the next record on. `verify` starts there."""

@@ -16,12 +16,13 @@ from totalorder.export.settings import ExportSettings
 from totalorder.export.state import TopicState
 from totalorder.kafka.block import Ints
 from totalorder.kafka.kafka_python import replication
-from totalorder.kafka.kafka_python.topic_creation import APPEND_TIME, TIMESTAMP_TYPE, NewTopic
+from totalorder.kafka.kafka_python.topic_creation import TIMESTAMP_TYPE, NewTopic
 from totalorder.kafka.producing.inspector import TopicInfo
 from totalorder.kafka.producing.spans import Spans
 from totalorder.kafka.producing.state import State, StateWriter
 from totalorder.kafka.topic_names import check_topic_name
 from totalorder.kafka.transport import Record
+from totalorder.subscriber.api.ordered_records import GAP, PARTIAL, REPEAT
 from totalorder.subscriber.batch import EventBatch
 from totalorder.subscriber.event import Event, Lost, event_label
 
@@ -52,6 +53,8 @@ class OrderedTopic(StateWriter):
         """The number of events that were written since the last commit or takeover."""
         self.committed_end = 0
         """An offset of partition 0 that follows all committed records. Any thread may read it."""
+        self.newest_position: str | None = None
+        """The position in the topic's last record at a takeover that resets it."""
         self._describe_at = 0.0
 
     @property
@@ -70,6 +73,7 @@ class OrderedTopic(StateWriter):
         if info is None and (state is None or self._resets):
             configs = {"cleanup.policy": "delete", TIMESTAMP_TYPE: "CreateTime", **settings.to_configs}
             wanted = NewTopic(name=self.name, partitions=settings.partitions or 1, configs=configs)
+            self.checks.check_timestamps(configs)
             info = self.create(with_room(wanted, self.ensure_state_topic()))
             LOG.info("created %s with %d partitions", self.name, info.partitions)
         info = self._describe(None if self._resets else state)
@@ -77,14 +81,16 @@ class OrderedTopic(StateWriter):
             self.checks.check_unused(ranges)
         self._limits.apply(settings.to_configs)
         self._limits.add_headroom()
-        if info.configs.get(TIMESTAMP_TYPE) == APPEND_TIME:
-            LOG.warning(
-                "%s has %s=%s, so Kafka replaces the events' timestamps", self.name, TIMESTAMP_TYPE, APPEND_TIME
-            )
         self._check_replicas(self.name, info)
         if (position := self.inspector.describe(self.topic)) is not None:
             self._check_replicas(self.topic, position)
         return saved
+
+    def check_may_go_back(self) -> None:
+        """Raises StateError if the topic was deleted with records, so that a reset would write their events again."""
+        state = self.state_in(self.read())
+        if state is not None and state.sequence and self.inspector.topic_id(self.name) != state.topic_id:
+            raise self.checks.refill_refused()
 
     def _check_replicas(self, name: str, info: TopicInfo) -> None:
         replicas, wanted = self.inspector.replicas(name), self._settings.replicas
@@ -112,6 +118,7 @@ class OrderedTopic(StateWriter):
 
     def _describe(self, state: TopicState | None) -> TopicInfo:
         info = self.checks.described(state)
+        self.checks.check_timestamps(info.configs)
         self._limits, self._describe_at = TargetLimits(self.inspector, self.name, info), time.monotonic() + _DESCRIBE_S
         return info
 
@@ -147,11 +154,13 @@ class OrderedTopic(StateWriter):
             ranges = self.checks.check_records(state)
             if state.where != settings.where:
                 state.where = settings.where
+                state.partial = True
                 state.note_change((saved or {}).get("position"))
             return ranges
         if not self._resets:
             self.checks.check_unused(ranges)
-        sequence = max(self.checks.newest(ranges)[0], state.sequence if state else 0)
+        newest, self.newest_position = self.checks.newest(ranges)
+        sequence = max(newest, state.sequence if state else 0)
         self.state = TopicState(
             id=settings.id,
             topic_id=info.id,
@@ -165,8 +174,14 @@ class OrderedTopic(StateWriter):
             origin=None,
             since_change=True,
             retention=state.retention if state else [],
+            partial=state.partial if state else False,
+            next_start=state.next_start if state else None,
         )
         return ranges
+
+    def note_reset(self, *, repeats: bool) -> None:
+        """Notes that a reset skips events, or may repeat some."""
+        self.state.note_start(PARTIAL if not self.state.sequence else REPEAT if repeats else GAP)
 
     # --- writing ------------------------------------------------------------------------------------------------------
 
@@ -179,7 +194,7 @@ class OrderedTopic(StateWriter):
         items, state, first = records.as_batch(batch), self.state, self.state.sequence + 1
         if items.lost:
             check_may_skip(self._settings, state, items.lost)
-        found = records.records_of(items, first, self._place)
+        found = records.records_of(items, first, self._place, state.next_start)
         count, refusal = self._writable(items, found)
         if (fitting := self._fit(found.body)) < count:
             if (row := found.sequence.item(fitting) - first - len(items.lost)) < 0:
@@ -193,6 +208,8 @@ class OrderedTopic(StateWriter):
             state.lasts[number] = lasts.item(number)
             state.sequence = max(state.sequence, state.lasts[number])
         self.uncommitted += state.sequence + 1 - first
+        if state.sequence >= first + len(items.lost):
+            state.next_start = None
         if refusal is not None:
             raise refusal
         self.send_if_due()
@@ -202,6 +219,8 @@ class OrderedTopic(StateWriter):
         if not copies:
             return
         assert records.sequence_of(copies[0].headers) == self.state.sequence + 1, "a copy continues the numbers"
+        if self.state.next_start is not None:
+            copies = [records.with_start(copies[0], self.state.next_start), *copies[1:]]
 
         bodies, times = records.bodies_of_copies(copies), np.array([one.timestamp_ms for one in copies], np.int64)
         self._retain(times)
@@ -212,6 +231,7 @@ class OrderedTopic(StateWriter):
             raise self._limits.too_large(records.label_of(copies[row]), bodies.sizes.item(row))
 
         self.append(self.name, np.zeros(len(copies), np.int64), bodies, times)
+        self.state.next_start = None
         self.state.sequence += len(copies)
         self.state.lasts[0] = self.state.sequence
         self._counts[0] += len(copies)

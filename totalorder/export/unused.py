@@ -24,7 +24,8 @@ def warn_of_unused(settings: ExportSettings, given: Collection[str], mode: str |
         (mode != "--verify" and settings.on_lost != "skip", ("peers",), "without --verify or --on-lost skip"),
         (not (settings.start or "").startswith("stored:"), ("database",), "without --start stored:ID"),
         (not has_sites, ("home",), "without --federation"),
-        (has_sites, ("domain", "control_key_file"), "with --federation"),
+        (has_sites, ("control_key_file",), "with --federation"),
+        (has_sites and settings.database is None, ("domain",), "with --federation"),
         (has_sites and settings.to_bootstrap_servers, _SOURCE, "with --federation and --to-bootstrap-servers"),
     ):
         for name in (name for name in names if applies and name in given):

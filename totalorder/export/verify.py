@@ -21,6 +21,7 @@ from totalorder.kafka.transport import Record
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.slices.records import topic_ref
 from totalorder.subscriber import Event, Lost, Position, Reader
+from totalorder.subscriber.api.ordered_records import without_start
 from totalorder.subscriber.event import event_label
 from totalorder.subscriber.live_position import LiveMismatch, compare, confirmed_of
 
@@ -314,7 +315,7 @@ class _Comparison:
         facts = {
             "key": record.key == event.key,
             "value": record.value == event.value,
-            "headers": record.headers[:-added] == event.headers,
+            "headers": without_start(record.headers[:-added]) == without_start(event.headers),
             "timestamp": not self._keeps_time or record.timestamp_ms == (event.timestamp_ms or 1),
             "partition": record.partition == self._place(event),
         }

@@ -16,6 +16,7 @@ from totalorder.demo.sites.proxy import Delay, DelayingProxy
 from totalorder.export.growth import resolved_start
 from totalorder.export.loop import Export
 from totalorder.export.settings import ExportSettings
+from totalorder.export.stored import Stored
 from totalorder.kafka.kafka_python import clients
 from totalorder.kafka.kafka_python.topic_creation import NewTopic
 from totalorder.kafka.producing.inspector import TopicInspector
@@ -102,7 +103,9 @@ class Regions(ExitStack):
     def start(self, site, start=None, **given):
         """Start a region's export in a thread, and wait until it runs."""
         settings = self.settings(site, **given)
-        running = self.exports[site] = Running(Export(settings, resolved_start(settings, start, resets=False)))
+        database = start if isinstance(start, Stored) else None
+        export = Export(settings, resolved_start(settings, start, resets=False), database=database)
+        running = self.exports[site] = Running(export)
         running.wait(lambda: running.export.state == "ok", f"the export of {site} starts")
 
     def stop(self, *sites):
@@ -155,12 +158,14 @@ class Regions(ExitStack):
     # --- services -----------------------------------------------------------------------------------------------------
 
     @contextmanager
-    def service(self, site, name, topic=None):
+    def service(self, site, name, topic=None, *, database=None, **given):
         """Yield a function that applies events until the region's database has so many, and returns their values."""
-        where = {"domain": self.domain(site), "bootstrap_servers": self.servers, "initial": "earliest", "live": True}
-        store = to.SqlitePositions(self.database(site))
+        where = {"domain": self.domain(site), "bootstrap_servers": self.servers, "live": True}
+        where |= ({} if topic else {"export": f"bank-{site}"}) | given
+        path = self.database(database or site)
+        store = to.SqlitePositions(path)
         with (
-            closing(sqlite3.connect(self.database(site))) as database,
+            closing(sqlite3.connect(path)) as database,
             to.Subscriber([topic or self.ordered(site)], id=name, positions=store, **where) as subscriber,
         ):
             database.execute("CREATE TABLE IF NOT EXISTS applied (value TEXT)")
@@ -179,8 +184,8 @@ class Regions(ExitStack):
 
             yield apply
 
-    def serve(self, site, name, count, topic=None):
-        with self.service(site, name, topic) as apply:
+    def serve(self, site, name, count, topic=None, **given):
+        with self.service(site, name, topic, **given) as apply:
             return apply(count)
 
     def back_up(self, site, target):
@@ -191,9 +196,9 @@ class Regions(ExitStack):
         ):
             old.backup(new)
 
-    def delete_copy(self, site):
+    def delete_copy(self, site, *, keeps_position=False):
         """Delete a region's ordered topic and its position. The topic is created again, so that its job can read it."""
-        names = [self.ordered(site), f"{self.ordered(site)}.position"]
+        names = [self.ordered(site), f"{self.ordered(site)}.position"][: 1 if keeps_position else 2]
         with self.jobs[site].apart_from(names[0]), clients.admin(self.servers) as admin:
             admin.delete_topics(names)
             wait_until(lambda: not {*names} & {*admin.list_topics()}, "the topics are deleted")

@@ -55,7 +55,7 @@ def grow_to_two(regions):
 def test_a_service_grows_to_three_regions_and_shrinks_to_two(regions, capsys):
     before = grow_to_two(regions)
     regions.publish("us", "eu")
-    assert regions.serve("eu", "ledger-eu", 6)[:3] == before
+    assert regions.serve("eu", "ledger-eu", 6, initial="stored:ledger")[:3] == before
     regions.sites("rejoin", "us", "--delay", "10")
 
     # The exports add the third site at different times, and it publishes in between.
@@ -70,7 +70,8 @@ def test_a_service_grows_to_three_regions_and_shrinks_to_two(regions, capsys):
     assert regions.call("ap", "--catch-up-from", regions.peer("eu"), *from_backup(regions, "ap", "ledger-eu")) == 0
     regions.start("ap")
     regions.sites("rejoin", "ap", "--delay", "10")
-    found = [regions.serve(site, f"ledger-{site}", 11) for site in ("eu", "us", "ap")]
+    sources = {"eu": "ledger", "us": "ledger", "ap": "ledger-eu"}
+    found = [regions.serve(site, f"ledger-{site}", 11, initial=f"stored:{old}") for site, old in sources.items()]
     assert found[0] == found[1] == found[2]
     assert sorted(found[0]) == sorted(regions.published)
 
@@ -124,17 +125,18 @@ def test_growth_is_refused_while_events_could_be_repeated_or_missed(regions, cap
     assert "Service is not drained" in refusal()
 
     regions.start("eu", to.parse_position(position))
+    regions.stop("eu")
+    regions.start("eu", stored(regions, "eu", "ledger"))
     regions.publish("eu")
-    assert regions.serve("eu", "ledger-eu", 6)[-1] == regions.published[-1]
+    assert regions.serve("eu", "ledger-eu", 6, initial="stored:ledger")[-1] == regions.published[-1]
     regions.sites("rejoin", "us")
     assert "Position belongs to one domain" in refusal("--start", position)
+    with closing(sqlite3.connect(regions.database("us"))) as database, database:
+        database.execute("DELETE FROM totalorder_marks")
     assert "Service has other topics" in refusal(
-        "--catch-up-from", regions.peer("eu"), *from_backup(regions, "eu", "ledger")
+        "--catch-up-from", regions.peer("eu"), *from_backup(regions, "us", "ledger")
     )
     assert regions.call("us", "--catch-up-from", regions.peer("eu")) == 0
-    assert "Target does not match the database" in refusal(
-        "--catch-up-from", regions.peer("eu"), *from_backup(regions, "eu", "ledger-eu")
-    )
     assert "Peer is this export" in refusal("--catch-up-from", regions.peer("us"))
     assert "No export found" in refusal("--catch-up-from", "eu/missing")
     assert "Selections differ" in refusal("--catch-up-from", regions.peer("eu"), "--where", "amount > 1")
@@ -159,7 +161,7 @@ def lose_us(regions):
 
 def check_survivors_agree(regions, count):
     regions.publish("eu", "ap")
-    found = [regions.serve(site, "ledger", count) for site in ("eu", "ap")]
+    found = [regions.serve(site, "ledger", count, on_lost="skip") for site in ("eu", "ap")]
     assert found[0] == found[1]
     assert sorted(one for one in found[0] if one != "lost") == sorted(regions.published)
     assert regions.call("ap", "--verify", "--peer", regions.peer("eu")) == 0
@@ -274,6 +276,82 @@ def test_a_region_that_exported_beyond_its_seal_stops_and_is_rebuilt(regions, ca
     assert regions.call("us", "--catch-up-from", regions.peer("eu"), *from_backup(regions, "us", "ledger")) == 0
     regions.start("us")
     regions.sites("rejoin", "us", "--delay", "10")
-    found = regions.serve("us", "ledger-2", 5)
+    found = regions.serve("us", "ledger-2", 5, initial="stored:ledger")
     assert found == regions.serve("eu", "ledger", 5)
     assert found[2:] == ["eu 3", "eu 4", "us 2"]
+
+
+def two_running_regions(regions):
+    regions.add("eu", "us")
+    regions.sites("join")
+    regions.publish("eu", "us")
+    for site in ("eu", "us"):
+        regions.start(site)
+    regions.wait_for(2, "eu", "us")
+
+
+@pytest.mark.slow
+def test_a_deleted_topic_is_rebuilt_for_backups_of_different_ages_and_never_applied_twice(regions, capsys):
+    def fill(service):
+        return regions.call(
+            "us", "--catch-up-from", regions.peer("eu"), *from_backup(regions, f"us-{service}", service)
+        )
+
+    def serve(service, count, **given):
+        return regions.serve("us", f"{service}-us", count, database=f"us-{service}", **given)
+
+    two_running_regions(regions)
+    regions.serve("us", "ledger", 2)
+    regions.stop("us")
+    regions.publish(*["eu"] * 4)
+    for service, count in (("old", 1), ("middle", 3), ("new", 5)):
+        regions.serve("eu", service, count, database=service)
+        regions.back_up(service, f"us-{service}")
+
+    # The export does not fill a deleted topic again.
+    regions.delete_copy("us", keeps_position=True)
+    with pytest.raises(to.StateError, match=r"(?s)Target was recreated.*Rebuild this region"):
+        regions.fail("us")
+    assert regions.call("us", "--reset", "--start", "earliest") == 1
+    assert "Reset would repeat events" in capsys.readouterr().err
+
+    # The topic starts after the middle backup.
+    regions.delete_copy("us")
+    assert fill("middle") == fill("middle") == 0
+    assert fill("old") == 1
+    assert "Target does not match the database" in capsys.readouterr().err
+    with pytest.raises(to.StateError, match="Ordered topic was recreated"):
+        regions.serve("us", "ledger", 3)
+    for service in ("old", "new"):
+        with pytest.raises(to.StateError, match="Dump not found"):
+            serve(service, 6, initial=f"stored:{service}")
+        with pytest.raises(to.EventsLost, match="History is incomplete"):
+            serve(service, 6, initial="earliest")
+
+    regions.back_up("new", "us-new")
+    assert fill("new") == 0
+    regions.start("us")
+    regions.publish("us")
+    expected = regions.serve("eu", "old", 7, database="old")
+    for service in ("middle", "new"):
+        assert serve(service, 7, initial=f"stored:{service}") == expected
+
+
+@pytest.mark.long
+def test_growth_continues_only_the_services_that_have_stopped_at_the_same_event(regions, caplog):
+    regions.add("eu", "us")
+    regions.sites("join", "--sealed")
+    regions.publish(*["eu"] * 5)
+    for service, count in (("ledger", 3), ("equal", 3), ("older", 2)):
+        regions.serve("eu", service, count, regions.source("eu"), database=service)
+    for service in ("ledger", "equal", "older"):
+        regions.start("eu", Stored(service, str(regions.database(service))))
+        regions.wait_for(2, "eu")
+        regions.stop("eu")
+
+    for service in ("ledger", "equal"):
+        found = regions.serve("eu", f"{service}-eu", 5, database=service, initial=f"stored:{service}")
+        assert sorted(found) == regions.published
+    assert "Target does not match the database" in caplog.text
+    with pytest.raises(to.StateError, match="Database does not match the ordered topic"):
+        regions.serve("eu", "older-eu", 4, database="older", initial="stored:older")

@@ -147,7 +147,7 @@ def run_demo(*, events: int, publish_s: float, console: Console) -> Verdict:
 
 def _start_readers(deployment: Deployment, regions: Regions) -> dict[str, Process]:
     for airport in AIRPORTS:
-        regions.start_export(airport, "--start=now")
+        regions.start_export(airport)
     for airport in AIRPORTS:
         regions.active_export(airport)
 

@@ -9,14 +9,20 @@ from typing import NamedTuple
 from totalorder.sequencer.wire.safe_json import number, parse_json, text
 from totalorder.subscriber.event import Event, Lost
 from totalorder.subscriber.live.events import LateLost, parts_of
+from totalorder.subscriber.session.resume.ordered_history import SEQUENCE as SEQUENCE, START as START
 
 TOPIC = "totalorder.topic"
 PARTITION = "totalorder.partition"
 OFFSET = "totalorder.offset"
 POSITION = "totalorder.position"
-SEQUENCE = "totalorder.sequence"
 SITE = "totalorder.site"
 LOST = "totalorder.lost"
+PARTIAL = "partial"
+"""The value of START in a topic's first record, if earlier events are missing."""
+GAP = "gap"
+"""The value of START after a reset that has skipped events."""
+REPEAT = "repeat"
+"""The value of START after a reset that may have gone back."""
 ADDED = TOPIC, PARTITION, OFFSET, POSITION, SEQUENCE
 """The last headers of an event's copy. In a federation, SITE precedes them."""
 Headers = Sequence[tuple[str, bytes | None]]
@@ -46,7 +52,20 @@ def original_of(headers: Headers) -> Original | None:
         return None
 
     has_site = b"@" in (position or b"") and own and own[-1][0] == SITE
-    return Original(topic.decode(), int(partition), own[:-1] if has_site else own)
+    return Original(topic.decode(), int(partition), without_start(own[:-1] if has_site else own))
+
+
+def start_of(headers: Headers) -> str | None:
+    """Return the value of a copy's last START header, if it has one. A copy of a copy keeps the header."""
+    for name, value in reversed(headers):
+        if name == START:
+            return (value or b"").decode("latin-1")
+    return None
+
+
+def without_start(headers: Headers) -> Headers:
+    """Return the headers other than START."""
+    return headers if start_of(headers) is None else tuple(pair for pair in headers if pair[0] != START)
 
 
 def reports_loss(event: Event) -> bool:

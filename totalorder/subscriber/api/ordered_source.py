@@ -11,6 +11,7 @@ from typing import Any
 
 from totalorder.errors import EventsLost, SettingsError
 from totalorder.subscriber.api.domain_subscription import DomainSubscriptionSource
+from totalorder.subscriber.api.ordered_guard import OrderedGuard
 from totalorder.subscriber.api.ordered_records import is_copy, loss_of, reports_loss, with_source_topic
 from totalorder.subscriber.api.source import Delivered
 from totalorder.subscriber.batch import EventBatch, RowBatch, bytes_of
@@ -31,6 +32,12 @@ class OrderedTopicSource(DomainSubscriptionSource):
     def _check(self, options: Options) -> None:
         super()._check(options)
         self._export = export_options(options)
+        self._order = OrderedGuard(options)
+
+    def _start_session(self, choice: TopicFilter) -> None:
+        self._order.check_start(self.transport, choice.topics)
+        super()._start_session(choice)
+        self._order.started()
 
     def _new_tracker(self) -> ExportTracker:
         return ExportTracker(self.session, self._live, self.options, self._last_returned, self._export)
@@ -47,17 +54,28 @@ class OrderedTopicSource(DomainSubscriptionSource):
         item = super()._deliver_next()
         if not isinstance(item, Event):
             return item
-        if _is_plain(item):
+        if self._is_plain(item):
             return with_source_topic(item)
 
         if self.selection is not None:
             self.selection.returned = item.sequence  # otherwise an error below would acknowledge it as filtered
         if reports_loss(item):
             return self._loss(item)
-        raise SettingsError(
-            f"Not available with export=: {item.kafka_topic} has several partitions, which share no order",
-            remedy="Export to a topic with one partition",
-        )
+        if item.partition:
+            raise SettingsError(
+                f"Not available with export=: {item.kafka_topic} has several partitions, which share no order",
+                remedy="Export to a topic with one partition",
+            )
+        self._order.check(item)
+        return with_source_topic(item)
+
+    def _is_plain(self, event: Event) -> bool:
+        """Return whether an event is delivered without a further check."""
+        is_ordered = event.partition == 0 or not is_copy(event.headers)
+        return is_ordered and not reports_loss(event) and self._order.is_usual(event)
+
+    def _plain_prefix(self, block: Block) -> list[Event]:
+        return list(map(with_source_topic, takewhile(self._is_plain, block.batch(range(block.size)))))
 
     def _loss(self, marker: Event) -> Lost:
         lost, description = loss_of(marker)
@@ -76,7 +94,7 @@ class OrderedTopicSource(DomainSubscriptionSource):
 
     def next_block(self, max_events: int) -> Block | None:
         """See Blocks."""
-        if (block := super().next_block(max_events)) is None or not (events := _plain_prefix(block)):
+        if (block := super().next_block(max_events)) is None or not (events := self._plain_prefix(block)):
             return None
         return Block(len(events), lambda rows: self._batch((), events[rows.start : rows.stop]), block.record)
 
@@ -96,7 +114,7 @@ class OrderedTopicSource(DomainSubscriptionSource):
         room = BATCH_BYTES
         while len(events) < max_events and room > 0:
             block = self._delivery.next_block(max_events - len(events))
-            if block is None or not (some := _plain_prefix(block)):
+            if block is None or not (some := self._plain_prefix(block)):
                 break
             block.record(range(len(some)))
             events += some
@@ -116,12 +134,3 @@ class OrderedTopicSource(DomainSubscriptionSource):
         """See SubscriptionSource. The parked record names the ordered topic, as receipts do."""
         stored = event._replace(topic=event.kafka_topic) if is_copy(event.headers) else event
         return super().park(stored, error, attempts)
-
-
-def _is_plain(event: Event) -> bool:
-    """Return whether an event is delivered as an event."""
-    return not reports_loss(event) and (event.partition == 0 or not is_copy(event.headers))
-
-
-def _plain_prefix(block: Block) -> list[Event]:
-    return list(map(with_source_topic, takewhile(_is_plain, block.batch(range(block.size)))))

@@ -22,6 +22,7 @@ from totalorder.subscriber.positions.other_order import other_order
 from totalorder.subscriber.positions.store import Execute, Holder, PositionRow, PositionStore, Transaction
 
 _FIELDS = {"domain": str, "id": str, "position": str, "generation": int, "nonce": str}
+_TOPIC_IDS = "ordered_topics"
 _LOG = logging.getLogger("totalorder.subscriber")
 _MAX_KEPT_BYTES = 64 << 20
 """A transaction keeps its records up to this size, to repeat them if it expires."""
@@ -337,7 +338,21 @@ class KafkaPositions(PositionStore):
                 remedy="Give each id its own topic",
             )
 
-        return {name: state[name] for name in _FIELDS}
+        return {name: state[name] for name in (*_FIELDS, _TOPIC_IDS) if name in state}
+
+    def _read_topic_ids(self) -> dict[str, str]:
+        """See `ordered_ids.read_ids`."""
+        with self._lock:
+            return dict((self._writer.read() or {}).get(_TOPIC_IDS, {}))
+
+    def _write_topic_ids(self, topic_ids: Mapping[str, str]) -> None:
+        """See `ordered_ids.write_ids`. An open transaction commits them together with its position."""
+        with self._lock:
+            is_own = self._open is None
+            transaction = self._open or self.transaction()
+            transaction._row = {**(transaction._row or self._row or {}), _TOPIC_IDS: dict(topic_ids)}
+            if is_own:
+                transaction.commit()
 
     def _reset_flags(self, domain_servers: str) -> list[str]:
         servers = [] if self._servers == domain_servers else ["--position-servers", self._servers]
