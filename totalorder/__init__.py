@@ -95,7 +95,7 @@ if TYPE_CHECKING:
     )
     from totalorder.subscriber.positions.sqlalchemy import SqlAlchemyPositions as SqlAlchemyPositions
 
-__version__ = "0.11.0"
+__version__ = "0.12.0"
 
 _ERRORS = (
     "AlreadyDone",

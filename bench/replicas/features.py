@@ -26,7 +26,9 @@ from totalorder.service.comparison.commands import compare
 from totalorder.service.progress import progress_topic
 
 IDLE_TIMERS = """
-CREATE TABLE totalorder_{service}_timers (id varchar(500) PRIMARY KEY, due_ms bigint NOT NULL, number bigint NOT NULL);
+CREATE TABLE totalorder_{service}_timers (
+    id varchar(500) PRIMARY KEY, due_ms bigint NOT NULL, number bigint NOT NULL, value_digest varchar(32) DEFAULT ''
+);
 INSERT INTO totalorder_{service}_timers SELECT 'reminder:"' || n || '"', 4e12 + n, -n FROM generate_series(1, {rows}) n;
 CREATE INDEX ON totalorder_{service}_timers (due_ms, number);
 ANALYZE

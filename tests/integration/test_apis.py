@@ -372,7 +372,7 @@ def test_a_parked_event_comes_back(
         subscriber.run(handle, park=parking)
     lies = json.loads(parked("list", "--json"))
     assert (lies["error"], lies["attempts"], lies["value"]) == ("ValueError: not today", 1, None)
-    assert "a new event" in parked("replay", lies["at"], "--client", "confluent")
+    assert "a new event" in parked("replay", lies["at"], "--to-all-readers", "--client", "confluent")
     assert parked("list") == ""
     with Subscriber(["faces-a"], client=client, **settings) as subscriber:
         again = subscriber.poll(BOUND_S)

@@ -54,10 +54,10 @@ def register(app: typer.Typer) -> None:
     group.command("list", help="List the parked events.")(list_)
     group.command(
         "replay",
-        help="Publish parked events to their topics again, and remove them from the dead-letter topic. Each becomes a "
-        "NEW event at the end of the order, not at its original position, and every subscriber of the topic receives "
-        "it again. An event that several subscribers have parked is published once. An event of an ordered topic goes "
-        "to the topic from which it was exported, and only the region that published it may replay it.",
+        help="Publish parked events again, and remove them from the dead-letter topic. Each becomes a NEW event at the "
+        "end of the order, not at its original position. Give --to a topic that only the subscribers that parked them "
+        "read. A replay that would reach other readers is refused. An event that several subscribers have parked is "
+        "published once.",
         short_help="Publish parked events again, as new ones.",
     )(replay)
     group.command("drop", help="Remove parked events from the dead-letter topic without replaying them.")(drop)
@@ -93,7 +93,7 @@ def list_(
 ) -> None:
     """Reads the topic to its current end and changes nothing."""
     with _transport(topic, bootstrap_servers, kafka) as transport:
-        entries = _chosen(transport, topic, None)
+        entries = _chosen(_parked(transport, topic), topic, None)
         if as_json:
             for entry, parked in _with_payloads(transport, entries):
                 print(_json_line(entry.where, parked))
@@ -111,9 +111,18 @@ def replay(
         typer.Option(
             "--to",
             metavar="TOPIC",
-            help="Publish to this Kafka topic instead, such as one that only the failed subscriber reads.",
+            help="The Kafka topic to publish to. Only the subscribers that parked the events may read it.",
         ),
     ] = None,
+    to_all_readers: Annotated[
+        bool,
+        typer.Option(
+            "--to-all-readers",
+            help="Publish although readers that have handled an event get it a second time, as do replicas that read "
+            "the topic later. Without --to, each event goes to the topic to which it was first published, and only "
+            "the region that published it may replay it.",
+        ),
+    ] = False,
     client: ClientName = "kafka-python",
     bootstrap_servers: BootstrapServers = DEFAULT_BOOTSTRAP_SERVERS,
     kafka: Kafka = None,
@@ -122,10 +131,13 @@ def replay(
     _check_chosen(places, everything=everything)
 
     from totalorder.cli.replay_log import ReplayLog
+    from totalorder.cli.replay_readers import ReplayReaders
     from totalorder.cli.replay_targets import OtherSite, ReplayTargets
 
     with _transport(topic, bootstrap_servers, kafka, client) as transport:
-        entries = _chosen(transport, topic, places)
+        found = _parked(transport, topic)
+        entries = _chosen(found, topic, places)
+        readers = ReplayReaders(transport, (entry.about for entry in found.values()))
         targets = ReplayTargets(transport, to)
         log = ReplayLog(transport, topic, {entry.about.domain for entry in entries})
         is_complete = True
@@ -137,7 +149,10 @@ def replay(
                 is_complete = False
                 continue
 
-            copy = log.publish(parked, target)
+            if (copy := log.earlier_copy(parked, target)) is None:
+                if not to_all_readers:
+                    readers.check(parked.about, target)
+                copy = log.publish(parked, target)
             transport.send(entry.at, entry.about.key, None)
             place = f"{copy.at.topic}[{copy.at.number}]@{copy.offset}"
             if copy.is_new:
@@ -159,7 +174,7 @@ def drop(
     """Writes a tombstone for each event."""
     _check_chosen(places, everything=everything)
     with _transport(topic, bootstrap_servers, kafka) as transport:
-        for entry in _chosen(transport, topic, places):
+        for entry in _chosen(_parked(transport, topic), topic, places):
             transport.send(entry.at, entry.about.key, None)
             print(f"{entry.where}: {_event(entry.about)} is dropped", flush=True)
 
@@ -196,9 +211,8 @@ def _check_chosen(places: Sequence[str] | None, *, everything: bool) -> None:
         )
 
 
-def _chosen(transport: "Transport", topic: str, places: Sequence[str] | None) -> list[_Entry]:
+def _chosen(found: dict[str, _Entry], topic: str, places: Sequence[str] | None) -> list[_Entry]:
     """Returns the parked events at `places`, or all of them if there are no places."""
-    found = _parked(transport, topic)
     if not places and not found:
         print(f"nothing is parked on {topic}", file=sys.stderr)
     absent = [where for where in places or () if where not in found]

@@ -70,17 +70,16 @@ class ReplayLog:
         self._read_own()
 
     def publish(self, parked: ParkedEvent, target: Target) -> Copy:
-        """Publishes the event, unless a replay has already published it to that topic."""
+        """Publishes an event that has no `earlier_copy`."""
         key = _key(parked, target)
-        if (earlier := self._earlier_copy(key, parked, target)) is not None:
-            return earlier
-
         self._claim(key, parked, target.at)
         offset = self._transport.send(target.at, parked.key, parked.value, headers=target.headers)
         self._write(key, _Note(target.at.number, offset, published=True))
         return Copy(target.at, offset, is_new=True)
 
-    def _earlier_copy(self, key: bytes, parked: ParkedEvent, target: Target) -> Copy | None:
+    def earlier_copy(self, parked: ParkedEvent, target: Target) -> Copy | None:
+        """Returns the copy that a replay has already published to that topic, if any."""
+        key = _key(parked, target)
         if (note := self._notes.get(key)) is None:
             return None
         at = Partition(target.at.topic, note.partition)

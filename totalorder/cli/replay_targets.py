@@ -81,9 +81,9 @@ class ReplayTargets:
         )
         remedy = (
             f"Replay it at {site}, and drop it here. If {site} is lost or has no service that parks, select it in one "
-            f"region only, and add --to {topic}"
+            f"region only, and add --to {topic} --to-all-readers"
         )
-        raise OtherSite(_shown(what), remedy=_shown(remedy))
+        raise OtherSite(shown(what), remedy=shown(remedy))
 
     def _is_internal(self, topic: str) -> bool:
         """Returns whether a topic has the name of an internal topic, and that domain's control topic may exist."""
@@ -115,12 +115,13 @@ class ReplayTargets:
 def _stays(parked: ParkedEvent, reason: str, other: str) -> Error:
     what = f"{parked.about.label} stays parked: {reason}"
     remedy = f"Give {other} topic with --to, or drop the event"
-    return Error(_shown(what), remedy=remedy)
+    return Error(shown(what), remedy=remedy)
 
 
 def _last_header(parked: ParkedEvent, name: str) -> str:
     return (dict(parked.headers).get(name) or b"").decode(errors="replace")
 
 
-def _shown(text: str) -> str:
+def shown(text: str) -> str:
+    """Escapes untrusted text so that it cannot affect the terminal."""
     return printable(text.encode("utf-8", "backslashreplace"))

@@ -144,6 +144,8 @@ class Handler:
         """
         if isinstance(payload, bytes):
             return payload
+        if isinstance(payload, bytearray) and self._is_raw:
+            return bytes(payload)
         if payload is None and self._is_raw:
             self.parse_tombstone()
             return None

@@ -93,7 +93,7 @@ def digest_of(topic: str, value: bytes | None) -> str:
 
 def value_digest_of(topic: str, payload: object, value: bytes | None) -> str:
     """Return what identifies the payload of `submit`, whichever way it is written."""
-    if value is None or isinstance(payload, bytes):
+    if value is None or isinstance(payload, bytes | bytearray):
         return digest_of(topic, value)
     return digest_of(topic, value_digest(payload, value).encode())
 

@@ -411,7 +411,8 @@ class Service:
 
         digest = digest_of(topic, value)
         if row["digest"] != digest and row["value_digest"] is None and not isinstance(payload, bytes):
-            digest = digest_of(topic, to_json(payload))  # as 0.11.0 has written it
+            with suppress(ValueError):
+                digest = digest_of(topic, to_json(payload))  # as 0.11.0 has written it
         outcome = outcome_of(row, digest, value_digest)
         if isinstance(outcome, EventRejected):
             raise outcome

@@ -23,7 +23,7 @@ MAX_PER_TICK = 1_000
 MAX_KEY_BYTES = 400
 _CHUNK = 5_000
 _NAME = re.compile(r"[\w.-]{1,64}", re.ASCII)
-_ONE_SPELLING = re.compile(rb'"[^-0-9]')
+_ONE_SPELLING = re.compile(rb'"(?![-+0-9.:ETZ]+")')
 """A text that is no decimal or time. Such a key needs no digest."""
 
 

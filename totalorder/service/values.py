@@ -81,7 +81,11 @@ def checked_json(value: object, noun: str, *, is_public: bool, by_alias: bool = 
     if type(value) in _PLAIN or not _SUSPECT.search(encoded):
         return encoded
 
-    for given, written in _leaves(value, json.loads(encoded)):
+    dumped = _dumped(value)
+    if type(dumped) is dict and _PLAIN.issuperset(map(type, [*dumped, *dumped.values()])):
+        return encoded  # the common case of a field that is None
+
+    for given, written in _leaves(dumped, json.loads(encoded)):
         if written == _MASK and hasattr(given, "get_secret_value"):
             raise secret_in(noun)
         is_dropped = written is None or (is_public and isinstance(written, float))

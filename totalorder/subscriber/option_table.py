@@ -261,7 +261,7 @@ VALUES: Mapping[str, Row] = {
 OWN_OPTIONS: Mapping[frozenset[Kind], tuple[str, ...]] = {
     frozenset({Kind.SERVICE}): (
         *("name", "models", "database", "replica", "create_tables", "keep_requests_s", "max_waiting", "collector"),
-        *("digests", "own_topic", "outputs", "output_site", "rules"),
+        *("digests", "own_topic", "outputs", "output_site", "rules", "wait_for_peer"),
     ),
     _RELAY: ("relays", "tls"),
     _TRANSACTIONS: ("tables", "also", "require_snapshot", "key_deserializer", "max_memory_bytes", "spill_dir"),

@@ -1,6 +1,5 @@
 """Validates the arguments of Subscriber and Reader before any request goes to a broker."""
 
-import inspect
 import re
 from collections.abc import Iterable
 from numbers import Real
@@ -15,6 +14,9 @@ from totalorder.sequencer.wire.limits import (
 from totalorder.sequencer.wire.names import DomainTopics, valid_code_version, valid_id, valid_topic
 from totalorder.subscriber.positions.store import PositionStore
 from totalorder.subscriber.reading.topic_filter import TopicFilter
+from totalorder.subscriber.unstarted import has_yield, is_async_def
+
+REGULAR_CALLBACK = "Pass a regular function. It can schedule work on a loop with asyncio.run_coroutine_threadsafe"
 
 
 def check_name(subscriber_id: object, domain: object) -> None:
@@ -52,6 +54,11 @@ def check_deserializer(deserializer: object) -> None:
             f"deserializer is not callable: {deserializer!r}",
             remedy="Pass a function that takes an Event, such as totalorder.payloads.json",
         )
+    if is_async_def(deserializer):
+        raise SettingsError(
+            "deserializer cannot be `async def`: it is never awaited",
+            remedy="Pass a regular function, or deserialize `event.value` in the handler",
+        )
 
 
 def check_positions(positions: object) -> None:
@@ -66,10 +73,10 @@ def check_callback(name: str, callback: object) -> None:
     """Raise SettingsError unless the callback is a synchronous function or None."""
     if callback is not None and not callable(callback):
         raise SettingsError(f"{name} is not callable: {callback!r}", remedy="Pass a function that takes one argument")
-    if inspect.iscoroutinefunction(callback):
+    if is_async_def(callback) or has_yield(callback):
         raise SettingsError(
-            f"{name} cannot be `async def`: callbacks are never awaited",
-            remedy="Pass a regular function. It can schedule work on a loop with asyncio.run_coroutine_threadsafe",
+            f"{name} cannot be `async def` or a generator: callbacks are never awaited or iterated",
+            remedy=REGULAR_CALLBACK,
         )
 
 

@@ -67,7 +67,7 @@ def check_handler(
             called for each replica. With `state`, it may prepare any other empty database instead.
         state: Returns the value to compare, given the same path. By default, that is the rows of the file's tables.
         keys: As for `run`.
-        concurrency: As for `run`. Without `keys`, an event's key is its Kafka key. Every number has the same effect.
+        concurrency: As for `run`. Every number has the same effect.
         deserializer: As for Subscriber.
         retry: As for `run`.
         park: Whether the service parks the events that fail.

@@ -9,13 +9,16 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from totalorder.errors import SettingsError
 from totalorder.subscriber import AsyncSubscriber, Subscriber
 from totalorder.subscriber.event import Event
 from totalorder.subscriber.handlers.host import Item
 from totalorder.subscriber.handlers.keys import KeyReader, KeysOf
 from totalorder.subscriber.handlers.policy import Retry
+from totalorder.subscriber.handlers.run import check_handler_kind
 from totalorder.subscriber.positions.sqlite import SqlitePositions
 from totalorder.subscriber.positions.store import PositionStore
+from totalorder.subscriber.unstarted import is_async_def
 from totalorder.testing.clock import shiftable, shifted
 from totalorder.testing.databases import reversing_results, skip_an_id
 from totalorder.testing.domain import MemoryDomain
@@ -116,7 +119,8 @@ class _Replica:
 
     def serve(self) -> None:
         """Start the service again after each crash, until it has handled every event."""
-        is_async = inspect.iscoroutinefunction(self._service.handler)
+        is_async = is_async_def(self._service.handler)
+        check_handler_kind(self._service.handler, is_async=is_async)
         while True:
             self._has_crashed = False
             self._domain.run_until_idle(self._main_async if is_async else self._main)
@@ -144,11 +148,17 @@ class _Replica:
             subscriber.run(handle, **self._run_options())
 
     async def _main_async(self) -> None:
-        async def handle(event: Event, connection: Any) -> None:
+        async def handle(event: Event, connection: Any) -> object:
             index, chosen = self._substitute(event)
             with shifted(self._clock, self._service.events[index].timestamp_ms):
-                await self._service.handler(chosen, connection)
+                result = self._service.handler(chosen, connection)
+                if not inspect.isawaitable(result):
+                    raise SettingsError(
+                        "the handler did not return an awaitable", remedy="Make its decorators return their result"
+                    )
+                result = await result
             self._crash_after(index)
+            return result
 
         async with AsyncSubscriber(self._topics, positions=self._store, **self._settings("check")) as subscriber:
             await subscriber.run(handle, **self._run_options())

@@ -191,7 +191,7 @@ class Life:
         parked = {n: at for n, at in self._domain.parked().items() if n not in model.repeatable | model.pending}
         if parked:
             places = " ".join(f"0@{offset}" for offset in parked.values())
-            self._domain.command(f"totalorder parked replay {DEAD_LETTERS.topic} {places}")
+            self._domain.command(f"totalorder parked replay {DEAD_LETTERS.topic} {places} --to-all-readers")
             model.dead_letters -= parked.keys()
             left = self._domain.parked().keys() & parked.keys()
             require(not left, f"replayed and still parked: {model.names(left)}")

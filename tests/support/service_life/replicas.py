@@ -133,7 +133,8 @@ class Replicas:
             return
 
         before = len(domain.numbers)
-        domain.command(f"totalorder parked replay {DEAD_LETTERS.topic} {'--all' if is_all else ' '.join(places)}")
+        selection = "--all" if is_all else " ".join(places)
+        domain.command(f"totalorder parked replay {DEAD_LETTERS.topic} {selection} --to-all-readers")
         copies, new = len(domain.numbers) - before, numbers - self._replayed
         require(copies == len(new), f"wrong number of replayed copies: {copies}, for {domain.model.names(new)}")
         self._replayed |= numbers

@@ -3,7 +3,7 @@
 import json
 import random
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 
 import pytest
 from ordered_topics.simulated import copy_headers
@@ -13,13 +13,15 @@ from totalorder.errors import BrokerUnavailable
 from totalorder.kafka.transport import Partition
 from totalorder.sequencer.wire.names import log_digest
 from totalorder.sites.core.position import Cursor, FederationPosition
+from totalorder.subscriber import Subscriber
 from totalorder.subscriber.api.dead_letter import DeadLetterHeader, DeadLetterWriter, Headers, ParkedEvent
 from totalorder.subscriber.api.ordered_records import OFFSET, POSITION
-from totalorder.testing import make_event
+from totalorder.testing import MemoryDomain, make_event
 from totalorder.testing.kafka import SimKafka, SimTransport
 
 Run = Callable[..., tuple[int, str, str]]
 PARKING = "billing.parked"
+EVERYONE = "--to-all-readers"
 
 
 @pytest.fixture
@@ -61,13 +63,14 @@ def park(
     at: int = 0,
     headers: Headers = (),
     kafka_topic: str = "orders",
+    topic: str | None = None,
     error: str = "ValueError: no",
     is_stamped: bool = True,
     subscriber: str = "billing",
 ) -> None:
     g, n = (offset + 2, offset + 1) if is_stamped else (0, 0)
     about = DeadLetterHeader(
-        domain="d", id=subscriber, g=g, n=n, topic="orders", kafka_topic=kafka_topic, topic_id="i",
+        domain="d", id=subscriber, g=g, n=n, topic=topic or kafka_topic, kafka_topic=kafka_topic, topic_id="i",
         partition=1, offset=offset, timestamp_ms=5, attempts=3, error=error, parked_ms=1_700_000_000_000,
     )  # fmt: skip
     written, all_headers = ParkedEvent(about=about, key=b"k%d" % offset, value=value, headers=headers).written()
@@ -101,7 +104,7 @@ def test_an_event_that_was_parked_before_its_stamp_is_named_by_its_record(kafka:
     assert run("list", PARKING)[1].startswith("     0@0  orders (orders[1]@4)  by billing")
     listed = json.loads(run("list", PARKING, "--json")[1])
     assert (listed["g"], listed["n"], listed["offset"]) == (0, 0, 4)
-    assert run("replay", PARKING, "--all")[1].startswith("0@0: orders (orders[1]@4) is published again")
+    assert run("replay", PARKING, "--all", EVERYONE)[1].startswith("0@0: orders (orders[1]@4) is published again")
     assert places(run) == []
 
 
@@ -109,7 +112,7 @@ def test_replay_publishes_a_new_event_and_takes_the_parked_one_back(kafka: SimKa
     headers: Headers = (("h", b"1"), ("h", b""))
     for offset, value in enumerate((b"v", None, b"")):
         park(kafka, offset, value=value, headers=headers)
-    code, out, _ = run("replay", PARKING, "0@1", "0@0", "0@1")
+    code, out, _ = run("replay", PARKING, "0@1", "0@0", "0@1", EVERYONE)
     assert code == 0
     assert out.splitlines() == [
         "0@1: orders#2 (orders[1]@1, g 3) is published again, as a new event at orders[1]@0",
@@ -128,7 +131,7 @@ def test_replay_publishes_a_new_event_and_takes_the_parked_one_back(kafka: SimKa
 def test_a_null_header_is_replayed(kafka: SimKafka, run: Run) -> None:
     headers: Headers = (("h", None),)
     park(kafka, 0, headers=headers)
-    assert run("replay", PARKING, "--all")[0] == 0
+    assert run("replay", PARKING, "--all", EVERYONE)[0] == 0
     assert [record.headers for record in kafka.ever(Partition("orders", 1))] == [headers]
     assert places(run) == []
 
@@ -223,7 +226,7 @@ def test_an_event_that_cannot_be_replayed_stays_parked(kafka: SimKafka, run: Run
     """A writer to the dead-letter topic must not be able to make the operator write to an internal topic."""
     kafka.create("shop.control", 1)
     park(kafka, 0, kafka_topic=topic)
-    code, out, err = run("replay", PARKING, "--all")
+    code, out, err = run("replay", PARKING, "--all", EVERYONE)
     assert (code, out) == (1, "")
     assert said in err
     assert kafka.ever(Partition("shop.control", 0)) == []
@@ -233,11 +236,13 @@ def test_an_event_that_cannot_be_replayed_stays_parked(kafka: SimKafka, run: Run
 def test_a_topic_that_only_has_an_internal_name_is_published_to(kafka: SimKafka, run: Run) -> None:
     kafka.create("db.public.positions", 1)
     park(kafka, 0, kafka_topic="db.public.positions")
-    assert run("replay", PARKING, "--all")[0] == 0
+    assert run("replay", PARKING, "--all", EVERYONE)[0] == 0
     assert len(kafka.ever(Partition("db.public.positions", 0))) == 1
 
 
-@pytest.mark.parametrize("words", [("list", PARKING), ("replay", PARKING, "--all"), ("drop", PARKING, "--all")])
+@pytest.mark.parametrize(
+    "words", [("list", PARKING), ("replay", PARKING, "--all", EVERYONE), ("drop", PARKING, "--all")]
+)
 def test_large_parked_events_are_not_all_in_memory_at_once(kafka, run, monkeypatch, words):
     alive, most, read = weakref.WeakSet(), [], ParkedEvent.read
 
@@ -265,7 +270,7 @@ def test_replay_stops_at_an_event_that_was_dropped_meanwhile(kafka, run, monkeyp
     park(kafka, 0)
     park(kafka, 1, at=1)
     monkeypatch.setattr(SimTransport, "send", drop_the_second)
-    code, _, err = run("replay", PARKING, "--all")
+    code, _, err = run("replay", PARKING, "--all", EVERYONE)
     assert (code, "nothing is parked at 1@0" in err) == (1, True)
     assert [record.key for record in kafka.ever(Partition("orders", 1))] == [b"k0"]
 
@@ -281,7 +286,7 @@ def make_ordered(kafka: SimKafka, state: bytes = b'{"v":1,"export":{}}') -> None
 def test_an_exported_event_is_replayed_to_its_source_topic(kafka: SimKafka, run: Run, to: tuple[str, ...]) -> None:
     make_ordered(kafka)
     park(kafka, 4, kafka_topic="ordered", headers=copy_headers("orders", partition=2, own=[("h", b"1")]))
-    assert run("replay", PARKING, "--all", *to)[0] == 0
+    assert run("replay", PARKING, "--all", *to, EVERYONE)[0] == 0
     assert [(each.key, each.headers) for each in kafka.logs[Partition("orders", 0)]] == [(b"k4", (("h", b"1"),))]
     assert not kafka.logs.get(Partition("ordered", 0))
 
@@ -300,7 +305,7 @@ def test_nothing_is_replayed_to_an_ordered_topic(
 ) -> None:
     make_ordered(kafka, state)
     park(kafka, 4, kafka_topic="ordered", headers=copy_headers(source) if source else ())
-    code, _, err = run("replay", PARKING, "--all", *to)
+    code, _, err = run("replay", PARKING, "--all", *to, EVERYONE)
     assert (code, places(run)) == (1, ["0@0"])
     assert f"stays parked: {reason}" in err
     assert run("replay", PARKING, "--all", "--to", "retry")[0] == 0
@@ -310,7 +315,7 @@ def test_nothing_is_replayed_to_an_ordered_topic(
 def test_copied_headers_and_a_position_store_do_not_make_an_ordered_topic(kafka: SimKafka, run: Run) -> None:
     make_ordered(kafka, b'{"v":1,"id":"billing"}')
     park(kafka, 4, kafka_topic="ordered", headers=copy_headers("orders"))
-    assert run("replay", PARKING, "--all")[0] == 0
+    assert run("replay", PARKING, "--all", EVERYONE)[0] == 0
     assert kafka.logs[Partition("ordered", 0)][0].headers == copy_headers("orders")
 
 
@@ -326,7 +331,7 @@ def test_an_event_that_two_replicas_have_parked_is_replayed_once(kafka: SimKafka
     park(kafka, 4, subscriber="billing-b", at=1)
     park(kafka, 5, subscriber="billing-b", at=1)
 
-    code, out, err = run("replay", PARKING, "--all")
+    code, out, err = run("replay", PARKING, "--all", EVERYONE)
 
     assert (code, err, replayed(kafka)) == (0, "", [b"k4", b"k5"])
     assert "1@0: orders#5 (orders[1]@4, g 6) was already replayed as orders[1]@0, and is removed" in out
@@ -336,7 +341,7 @@ def test_an_event_that_two_replicas_have_parked_is_replayed_once(kafka: SimKafka
 def test_a_replica_that_parks_after_the_replay_does_not_get_a_second_copy(kafka: SimKafka, run: Run) -> None:
     for subscriber in ("billing-a", "billing-b"):
         park(kafka, 4, subscriber=subscriber)
-        assert run("replay", PARKING, "--all")[0] == 0
+        assert run("replay", PARKING, "--all", EVERYONE)[0] == 0
         kafka.compact(Partition(PARKING, 0))
     assert (replayed(kafka), places(run)) == ([b"k4"], [])
 
@@ -352,14 +357,14 @@ def test_replicas_with_their_own_dead_letter_topics_get_one_copy(kafka: SimKafka
         writer.park(make_event("orders", "v", key="k"), ValueError(), 1)
     kafka.delete("deleted.parked")
 
-    assert [run("replay", topic, "--all")[0] for topic in ("a.parked", "b.parked")] == [0, 0]
+    assert [run("replay", topic, "--all", EVERYONE)[0] for topic in ("a.parked", "b.parked")] == [0, 0]
     assert replayed(kafka) == [b"k"]
 
 
 def test_each_target_topic_gets_its_own_copy(kafka: SimKafka, run: Run) -> None:
     park(kafka, 4, subscriber="billing")
     park(kafka, 4, subscriber="mailer")
-    assert run("replay", PARKING, "0@0", "--to", "retry")[0] == run("replay", PARKING, "0@1")[0] == 0
+    assert run("replay", PARKING, "0@0", "--to", "retry")[0] == run("replay", PARKING, "0@1", EVERYONE)[0] == 0
     assert replayed(kafka) == replayed(kafka, "retry") == [b"k4"]
 
 
@@ -376,11 +381,11 @@ def test_an_interrupted_replay_can_be_repeated(kafka, run, monkeypatch, writes):
     park(kafka, 4)
     kafka.append(Partition("orders", 1), key=b"k4", value=b"v")  # an earlier event with the same content
     monkeypatch.setattr(SimTransport, "send", fail_after_the_write)
-    run("replay", PARKING, "--all")
+    run("replay", PARKING, "--all", EVERYONE)
     monkeypatch.setattr(SimTransport, "send", send)
     kafka.append(Partition("orders", 1), key=b"other", value=b"v")
 
-    assert run("replay", PARKING, "--all")[0] == 0
+    assert run("replay", PARKING, "--all", EVERYONE)[0] == 0
     assert (replayed(kafka).count(b"k4"), places(run)) == (2, [])
 
 
@@ -389,16 +394,16 @@ def test_of_two_simultaneous_replays_one_gives_way(kafka, run, monkeypatch):
 
     def let_the_other_run_first(transport, *arguments, **more):
         monkeypatch.setattr(SimTransport, "send", send)
-        assert run("replay", PARKING, "0@0")[0] == 0
+        assert run("replay", PARKING, "0@0", EVERYONE)[0] == 0
         return send(transport, *arguments, **more)
 
     park(kafka, 4, subscriber="billing-a")
     park(kafka, 4, subscriber="billing-b")
     monkeypatch.setattr(SimTransport, "send", let_the_other_run_first)
-    code, _, err = run("replay", PARKING, "0@1")
+    code, _, err = run("replay", PARKING, "0@1", EVERYONE)
     assert (code, "another `parked replay`" in err) == (1, True)
 
-    assert run("replay", PARKING, "--all")[0] == 0
+    assert run("replay", PARKING, "--all", EVERYONE)[0] == 0
     assert (replayed(kafka), places(run)) == ([b"k4"], [])
 
 
@@ -416,12 +421,12 @@ def test_only_the_region_that_published_an_event_replays_it(kafka: SimKafka, run
     park_in_region(kafka, 4, "us")
     park_in_region(kafka, 5, "eu")
 
-    code, _, err = run("replay", PARKING, "--all")
+    code, _, err = run("replay", PARKING, "--all", EVERYONE)
 
     assert (code, replayed(kafka), places(run)) == (1, [b"k5"], ["0@0"])
     assert "stays parked: it was published at site us" in err
-    assert "--to orders" in err
-    assert run("replay", PARKING, "0@0", "--to", "orders")[0] == 0
+    assert "--to orders --to-all-readers" in err
+    assert run("replay", PARKING, "0@0", "--to", "orders", EVERYONE)[0] == 0
     assert replayed(kafka) == [b"k5", b"k4"]
 
 
@@ -429,5 +434,81 @@ def test_an_event_and_its_exported_copy_are_replayed_once(kafka: SimKafka, run: 
     make_ordered(kafka)
     park(kafka, 7, subscriber="direct")
     park(kafka, 7, kafka_topic="ordered", headers=copy_headers("orders", partition=1))
-    assert run("replay", PARKING, "--all")[0] == 0
+    assert run("replay", PARKING, "--all", EVERYONE)[0] == 0
     assert replayed(kafka) == [b"k7"]
+
+
+# --- only those who parked an event get it again ----------------------------------------------------------------------
+
+
+class Shop:
+    """A domain in which `mailer` has parked a payment, and `shop` has applied it."""
+
+    def __init__(self, domain: MemoryDomain) -> None:
+        self.domain = domain
+        self.applied: list[str] = []
+        domain.create_dead_letter_topic("mailer.parked")
+        domain.publish("payments", "5")
+        self.serve("mailer", ["payments"], fails=True)
+        self.serve("shop", ["payments"])
+
+    def serve(self, name: str, topics: list[str] | None = None, *, fails: bool = False, **more: object) -> None:
+        def handle(_: object) -> None:
+            if fails:
+                raise ValueError("no mail server")
+            self.applied.append(name)
+
+        def main() -> None:
+            where = {"domain": self.domain.domain, "bootstrap_servers": self.domain.bootstrap_servers}
+            with Subscriber(topics, id=name, live=True, initial="earliest", **where, **more) as subscriber:
+                subscriber.run(handle, park="mailer.parked")
+
+        self.domain.run_until_idle(main)
+
+
+@pytest.fixture
+def shop(kafka: SimKafka) -> Iterator[Shop]:
+    with MemoryDomain(["mailer.retry"]) as domain:
+        kafka.__dict__ = domain._cluster.kafka.__dict__  # The commands use the domain's Kafka.
+        yield Shop(domain)
+
+
+@pytest.mark.parametrize("to", [(), ("--to", "payments")])
+def test_a_replay_does_not_credit_the_shop_twice(shop: Shop, run: Run, to: tuple[str, ...]) -> None:
+    code, _, err = run("replay", "mailer.parked", "--all", *to)
+    assert (code, len(shop.domain.parked("mailer.parked")), len(shop.domain.records("payments"))) == (1, 1, 1)
+    assert "every reader of payments would get it a second time" in err
+
+    shop.serve("mailer", ["payments", "mailer.retry"])
+    assert run("replay", "mailer.parked", "--all", "--to", "mailer.retry")[0] == 0
+    shop.serve("mailer", ["payments", "mailer.retry"])
+    shop.serve("shop", ["payments"])
+    assert (shop.applied, run("list", "mailer.parked")[1]) == (["shop", "mailer"], "")
+
+
+@pytest.mark.parametrize("choice", [{"topics": ["payments", "mailer.retry"]}, {"pattern": "payments|.*[.]retry"}])
+def test_a_topic_is_refused_if_a_subscriber_that_has_not_parked_the_event_reads_it(shop, run, choice):
+    shop.serve("mailer-b", **choice)
+    shop.domain._create("late.retry")
+    target = "mailer.retry" if "topics" in choice else "late.retry"
+
+    code, _, err = run("replay", "mailer.parked", "--all", "--to", target)
+    assert (code, shop.domain.records(target)) == (1, [])
+    assert f"{target} is also read by mailer-b" in err
+    assert run("replay", "mailer.parked", "--all", "--to", target, EVERYONE)[0] == 0
+
+
+def test_replicas_that_have_all_parked_an_event_share_one_copy(shop: Shop, run: Run) -> None:
+    shop.serve("mailer-b", ["payments", "mailer.retry"], fails=True)
+    shop.serve("mailer", ["payments", "mailer.retry"])
+    for place in ("0@0", "0@1"):
+        assert run("replay", "mailer.parked", place, "--to", "mailer.retry")[0] == 0
+    assert len(shop.domain.records("mailer.retry")) == 1
+
+
+def test_another_kafka_topic_does_not_help_if_keys_name_the_topics(kafka: SimKafka, run: Run) -> None:
+    kafka.create("shared", 1)
+    park(kafka, 0, kafka_topic="shared", topic="orders")
+    code, _, err = run("replay", PARKING, "--all", "--to", "retry")
+    assert (code, replayed(kafka, "retry")) == (1, [])
+    assert "every reader of orders" in err

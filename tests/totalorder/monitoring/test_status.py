@@ -470,7 +470,7 @@ def test_an_event_that_only_one_replica_parks_is_a_problem_until_it_is_removed(j
 
     assert command(capsys, "parked", "drop", topic, "0@0", "-b", job.servers)[0] == 0
     assert [each.events for each in observer.status().parked] == [1]
-    assert command(capsys, "parked", "replay", topic, "--all", "-b", job.servers)[0] == 0
+    assert command(capsys, "parked", "replay", topic, "--all", "--to-all-readers", "-b", job.servers)[0] == 0
     assert observer.status().parked == ()
 
 

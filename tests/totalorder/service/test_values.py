@@ -136,6 +136,7 @@ def hold_of(service, caplog, why):
         (bytes | None, b"\xff"),
         (bytes | None, b"null"),
         (bytes | None, None),
+        (bytes, bytearray(b"ab")),
     ],
 )
 def test_a_payload_arrives_equal(kind, payload, domain, url):

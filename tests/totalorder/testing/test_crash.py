@@ -6,7 +6,7 @@ import pytest
 from django import db
 from harness.django_databases import use_database
 from harness.postgres import NotFound, postgres
-from waiting import BOUND_S
+from waiting import BOUND_S, wait_until
 
 import totalorder as to
 from totalorder.testing import MemoryDomain
@@ -28,6 +28,11 @@ def pool():
         pytest.skip(str(missing))
 
 
+def is_full(pool):
+    stats = pool.get_stats()
+    return stats["pool_available"] == stats["pool_size"]
+
+
 def test_a_crash_returns_the_connections_of_running_handlers(pool):
     meeting = threading.Barrier(3)
     crashed = threading.Event()
@@ -47,7 +52,7 @@ def test_a_crash_returns_the_connections_of_running_handlers(pool):
         where = {"domain": domain.domain, "bootstrap_servers": domain.bootstrap_servers}
         options = {"id": "shop", "live": True, "initial": "earliest", "positions": to.DjangoPositions()}
         with to.Subscriber(["orders"], **where, **options) as subscriber:
-            subscriber.run(handle, concurrency=3)
+            subscriber.run(handle, concurrency=3, keys=lambda event: [event.key])
 
     with MemoryDomain() as domain:
         for key in "abc":
@@ -56,5 +61,37 @@ def test_a_crash_returns_the_connections_of_running_handlers(pool):
 
     db.connection.close()
     assert [thread.is_alive() for thread in handlers] == [False] * 3
-    stats = pool.get_stats()
-    assert stats["pool_available"] == stats["pool_size"]
+    wait_until(lambda: is_full(pool), "all connections are back")
+
+
+@pytest.mark.parametrize("options", [{}, {"concurrency": 2}])
+def test_a_handler_that_outlasts_the_crash_returns_its_connection(pool, monkeypatch, options):
+    monkeypatch.setattr("totalorder.testing.cluster._JOIN_S", 0.01)
+    started = threading.Event()
+    released = threading.Event()
+    handlers = []
+
+    def handle(event, connection):
+        handlers.append(threading.current_thread())
+        started.set()
+        released.wait(BOUND_S)
+
+    def serve():
+        where = {"domain": domain.domain, "bootstrap_servers": domain.bootstrap_servers}
+        settings = {"id": "shop", "live": True, "initial": "earliest", "positions": to.DjangoPositions()}
+        with to.Subscriber(["orders"], **where, **settings) as subscriber:
+            subscriber.run(handle, **options)
+
+    with MemoryDomain() as domain:
+        domain.publish("orders")
+        service = threading.Thread(target=domain.run_until_idle, args=(serve,))
+        service.start()
+        assert started.wait(BOUND_S)
+        domain.crash()
+        if options:
+            service.join(BOUND_S)
+        released.set()
+        for thread in (service, *handlers):
+            thread.join(BOUND_S)
+
+    wait_until(lambda: is_full(pool), "all connections are back")

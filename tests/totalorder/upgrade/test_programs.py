@@ -204,7 +204,7 @@ def test_the_examples_of_the_early_readmes_run_unchanged(tmp_path):
         (reader,) = (code for code in programs if "Reader" in code)
         assert "orders 1 b'{" in terminals.run([sys.executable, "-c", reader])
         assert "PayloadError" in terminals.run(command("parked", "list"))
-        terminals.run(command("parked", "replay"))
+        terminals.run([*command("parked", "replay"), "--to-all-readers"])
         terminals.until(terminals.start(command("read")), "orders#1")
         terminals.run(command("lineage"))
         terminals.run(command("audit"))

@@ -7,7 +7,7 @@ from functools import partial
 from types import TracebackType
 from typing import Any, Generic, Protocol, Self, TypeVar, cast
 
-from totalorder.errors import Error
+from totalorder.errors import Error, SettingsError
 from totalorder.subscriber.api.call_guard import CallGuard
 from totalorder.subscriber.api.source import StreamSource
 from totalorder.subscriber.batch import EventBatch
@@ -15,7 +15,8 @@ from totalorder.subscriber.event import Handed, with_payload
 from totalorder.subscriber.monitoring.metrics import Metrics
 from totalorder.subscriber.monitoring.monitor import Changed, Granted, Stalled
 from totalorder.subscriber.options import Options
-from totalorder.subscriber.validation import check_count, check_timeout
+from totalorder.subscriber.unstarted import discard_unstarted
+from totalorder.subscriber.validation import REGULAR_CALLBACK, check_count, check_timeout
 
 T = TypeVar("T")
 S_co = TypeVar("S_co", bound=StreamSource, covariant=True)
@@ -192,9 +193,11 @@ class EventStream(ABC, Generic[Handed]):
             if (callback := self._callbacks[type(news)]) is not None:
                 try:
                     with self._guard.handling():
-                        callback(news)
+                        result = callback(news)
                 except (StopIteration, StopAsyncIteration) as error:  # these would end the caller's loop silently
                     raise RuntimeError(f"a callback raised {type(error).__name__}") from error
+                if (unstarted := discard_unstarted(result)) is not None:
+                    raise SettingsError(f"a callback returned {unstarted}, which never runs", remedy=REGULAR_CALLBACK)
 
     def metrics(self) -> Metrics:
         """Return a snapshot of the metrics. For a Reader, those of acknowledgements and the subscription are 0."""

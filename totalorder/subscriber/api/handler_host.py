@@ -15,6 +15,7 @@ from totalorder.subscriber.handlers.host import Host, Item, Window
 from totalorder.subscriber.monitoring.monitor import Changed, News
 from totalorder.subscriber.monitoring.reporter import LOG
 from totalorder.subscriber.positions.store import StoreConnections
+from totalorder.subscriber.redaction import message_of, redacted
 
 T = TypeVar("T")
 
@@ -54,7 +55,8 @@ class BlockingHost(Host):
             LOG.warning("run() of subscriber %r has ended: %s", self.id, name)
             return
         shows_trace = isinstance(error, HandlerFailed) or not isinstance(error, Error)
-        LOG.error("run() of subscriber %r has ended: %s: %s", self.id, name, error, exc_info=shows_trace)
+        trace = redacted(error) if shows_trace else None
+        LOG.error("run() of subscriber %r has ended: %s: %s", self.id, name, message_of(error), exc_info=trace)
 
     @property
     def is_stopped(self) -> bool:

@@ -25,6 +25,7 @@ from totalorder.subscriber.position import Position
 from totalorder.subscriber.positions.continuity import Continuity, Fate
 from totalorder.subscriber.positions.failures import Cause, cause_of, follows_caught_error
 from totalorder.subscriber.positions.store import StoreConnections
+from totalorder.subscriber.unstarted import discard_unstarted
 
 T = TypeVar("T")
 _REDELIVERED = "The event is not acknowledged and will be redelivered to the next Subscriber with this id"
@@ -191,19 +192,17 @@ class Attempts:
             if TRACING_MODULE in sys.modules:
                 with handler_span(event, id=self._host.id, attempt=attempt):
                     given = self._handler(event, *connection)
-                    if self._is_async and inspect.isawaitable(given):
-                        await given
-                        return None
+                    if is_awaited := self._is_async and inspect.isawaitable(given):
+                        given = await given
             else:  # even an empty span is a large part of the cost of a quick handler
                 given = self._handler(event, *connection)
-                if self._is_async and inspect.isawaitable(given):
-                    await given
-                    return None
+                if is_awaited := self._is_async and inspect.isawaitable(given):
+                    given = await given
         except (Exception, asyncio.CancelledError) as error:
             return self.failure_of(error)
 
-        if self._is_async or given is not None:
-            self.check_result(given)
+        if given is not None or is_awaited != self._is_async:
+            self.check_result(given, is_awaited=is_awaited)
         return None
 
     def failure_of(self, error: Exception | asyncio.CancelledError) -> _Failure:
@@ -216,14 +215,20 @@ class Attempts:
         failure.__cause__ = error
         return self._judge(failure, in_handler=True)
 
-    def check_result(self, given: object) -> None:
-        """Raise if a handler's result, which was not awaited, shows that it is of the wrong kind."""
-        if self._is_async:
+    def check_result(self, given: object, *, is_awaited: bool) -> None:
+        """Raise if a handler's result shows that its work has not run, so that the event is not acknowledged."""
+        if not self._is_async:
+            _refuse_awaitable(given)
+        if (unstarted := discard_unstarted(given)) is not None:
+            raise SettingsError(
+                f"the handler returned {unstarted}, which has not run",
+                remedy="Remove `yield` from the handler, and make each of its decorators await an `async def`",
+            )
+        if self._is_async and not is_awaited:
             raise Error(
                 "the handler did not return an awaitable, so it blocks the event loop",
                 remedy="Define it with `async def`. For a blocking handler, use Subscriber or asyncio.to_thread",
             )
-        _refuse_awaitable(given)
 
     async def _apply(
         self, store: StoreConnections, event: Item, attempt: int, worker: int, history: _History | None
@@ -443,9 +448,8 @@ def _require_connection_argument(handler: Callable[..., object]) -> None:
 def _refuse_awaitable(given: object) -> None:
     """Reject an awaitable result: its work has not run yet, so the event must not be acknowledged."""
     if inspect.isawaitable(given):
-        if inspect.iscoroutine(given):
-            given.close()
-        raise Error(
+        discard_unstarted(given)
+        raise SettingsError(
             "the handler returned an awaitable, but Subscriber.run() does not await it",
             remedy="Use AsyncSubscriber for an `async def` handler",
         )

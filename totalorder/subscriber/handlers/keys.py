@@ -29,20 +29,21 @@ class KeyReader:
                 entries.append((event, None, 0))
                 continue
 
-            key = event.key
             size = len(event.value or b"") + len(event.key or b"")
             for name, value in event.headers:
                 size += len(name) + len(value or b"")
 
-            if self._keys is None:
-                entries.append((event, None if key is None else (key,), size))
-            elif (keys := self._keys_of(self._keys, event)) is None and self.invalid is not None:
+            if (keys := self._keys_of(event)) is None and self.invalid is not None:
                 break
-            else:
-                entries.append((event, keys, size))
+            entries.append((event, keys, size))
         return entries
 
-    def _keys_of(self, keys: KeysOf, event: Event) -> Keys:
+    def _keys_of(self, event: Event) -> Keys:
+        if (keys := self._keys) is None:
+            if event.key is not None:
+                self.invalid = _keys_missing(event)
+            return None
+
         try:
             if (found := keys(event)) is None:
                 return None
@@ -66,3 +67,12 @@ class KeyReader:
             "not acknowledged, and the next Subscriber with this id starts with it",
         )
         return None
+
+
+def _keys_missing(event: Event) -> SettingsError:
+    return SettingsError(
+        f"concurrency= needs keys=: the Kafka key of {event_label(event)} may not name all that its handler touches, "
+        "such as both accounts of a transfer",
+        remedy="Pass a function that returns them. If events with different Kafka keys never affect each other, in any "
+        "topic, pass keys=lambda event: None if event.key is None else [event.key]. The event is not acknowledged",
+    )

@@ -10,7 +10,7 @@ from enum import Enum, auto
 from typing import NamedTuple
 
 from totalorder.errors import PayloadError, SettingsError, StoreUnavailable
-from totalorder.subscriber.positions.failures import Cause, cause_of
+from totalorder.subscriber.positions.failures import Cause, cause_of, omits_column
 from totalorder.subscriber.validation import check_count, check_seconds
 
 _MAX_DOUBLINGS = 64
@@ -134,6 +134,8 @@ def kind_of(error: BaseException, unrelated: BaseException | None = None, *, at_
     cause = cause_of(error, unrelated)
     if cause is Cause.CONFLICT:
         return Kind.CONFLICT
+    if cause in (Cause.REJECTED, None) and omits_column(error, unrelated):
+        cause = Cause.MISSING
     if cause is Cause.MISSING and (at_commit or not isinstance(error, StoreUnavailable)):
         return Kind.SCHEMA  # other replicas may have the table, and the store's own tables are not migrated
     if at_commit:  # only the database's own refusal proves that nothing was committed

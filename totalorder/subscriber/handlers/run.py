@@ -1,6 +1,5 @@
 """The entry point of `run`: validates its arguments, and runs the loop that they select."""
 
-import inspect
 from collections.abc import Callable
 from contextlib import AsyncExitStack
 from functools import partial
@@ -18,7 +17,10 @@ from totalorder.subscriber.handlers.sequential_loop import SequentialLoop
 from totalorder.subscriber.handlers.signals import ended_by_signals
 from totalorder.subscriber.handlers.watch import HandlerWatch
 from totalorder.subscriber.refusals import combination_error
+from totalorder.subscriber.unstarted import has_yield, is_async_def
 from totalorder.subscriber.validation import check_count
+
+_WRAP = "If a decorator runs the handler to its end, call it from a plain function, and pass that"
 
 
 async def run_handlers(
@@ -32,6 +34,7 @@ async def run_handlers(
     signals: bool,
 ) -> None:
     """See `Subscriber.run`."""
+    check_handler_kind(handler, is_async=host.is_async)
     _check(concurrency, keys)
     _check_batch_size(batch_size, host)
     loop: SequentialLoop | ConcurrentLoop
@@ -55,6 +58,16 @@ async def run_handlers(
             await loop.run()
 
 
+def check_handler_kind(handler: object, *, is_async: bool) -> None:
+    """Raise SettingsError if calling the handler may not run its body. A decorator could hide that from `run`."""
+    if has_yield(handler):
+        raise SettingsError("the handler is a generator, so its body would not run", remedy=f"Remove `yield`. {_WRAP}")
+    if is_async_def(handler) and not is_async:
+        raise SettingsError(
+            "the handler is `async def`, but Subscriber.run() does not await it", remedy=f"Use AsyncSubscriber. {_WRAP}"
+        )
+
+
 def _check_batch_size(batch_size: int | None, host: Host) -> None:
     if batch_size is None:
         return
@@ -73,7 +86,7 @@ def _check(concurrency: int | None, keys: KeysOf | None) -> None:
     check_count("concurrency", concurrency)
     if concurrency > WINDOW_EVENTS:
         raise SettingsError(f"concurrency = {concurrency} must be at most {WINDOW_EVENTS}, the size of the window")
-    if keys is not None and (not callable(keys) or inspect.iscoroutinefunction(keys)):
+    if keys is not None and (not callable(keys) or is_async_def(keys)):
         raise SettingsError(
             f"keys = {keys!r:.100} is not a plain function",
             remedy="Pass a function from an event to its keys, such as lambda event: [event.key]",

@@ -67,13 +67,13 @@ class SequentialLoop:
             try:
                 given = handler(event)
                 if is_awaited := is_async and (type(given) is CoroutineType or inspect.isawaitable(given)):
-                    await given
+                    given = await given
             except (Exception, asyncio.CancelledError) as error:
                 failed = self._attempts.failure_of(error)
                 break
 
-            if not is_awaited and (is_async or given is not None):
-                self._attempts.check_result(given)
+            if given is not None or is_awaited is not is_async:
+                self._attempts.check_result(given, is_awaited=is_awaited)
             if (following := advance()) is None:
                 if not host.acknowledge_at_once(event):
                     await host.acknowledge(event)

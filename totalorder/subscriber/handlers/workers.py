@@ -181,7 +181,7 @@ class Threads(Workers):
                 self._asleep.pop().release()
             elif (worker := len(self._threads)) < self._count:
                 name = f"totalorder-handler-{worker}"
-                arguments = (run_blocking, self._work(worker))
+                arguments = (self._serve, worker)
                 thread = threading.Thread(target=self._context.copy().run, args=arguments, name=name, daemon=True)
                 try:
                     thread.start()
@@ -192,6 +192,13 @@ class Threads(Workers):
             else:
                 return
             self._waking += 1
+
+    def _serve(self, worker: int) -> None:
+        try:
+            run_blocking(self._work(worker))
+        finally:
+            if self._host.store is not None:  # `run` may have ended long ago, and the subscriber may be closed
+                self._host.store.release_thread()
 
     async def _work(self, worker: int) -> None:
         lock = self._lock

@@ -63,7 +63,8 @@ class DjangoPositions(PositionStore):
 
     Args:
         using: The alias of the database in DATABASES. Writes to other databases are not part of the transaction.
-        adopt: Set this once to move an id that had no store to this one. It resumes from the position saved in Kafka.
+        adopt: Set this for one start, to move an id that had no store to this one, or to add a new id to a database
+            that other ids use. An existing id resumes from the position saved in Kafka.
 
     Raises:
         SettingsError: Django is not set up, or the database is unknown or of another kind.
@@ -99,6 +100,7 @@ class DjangoPositions(PositionStore):
         finally:
             with self._lock:
                 self._users -= 1
+            self._release_thread()
             self._retire_connections()
 
     def _reserved_in_loop(self) -> AbstractAsyncContextManager[None]:
@@ -109,6 +111,15 @@ class DjangoPositions(PositionStore):
         with self._lock:
             for connection in {db.connections[self._alias], *db.connections.all(initialized_only=True)}:
                 _empty_pool(connection)
+
+    def _release_thread(self) -> None:
+        """Django closes a thread's connections only after a request, so its pools would never get these back."""
+        thread = threading.current_thread()
+        with self._lock:
+            has_handled = self._threads.pop(thread, None) is not None
+            self._outdated.discard(thread)
+        if has_handled:
+            _close_stale_connections(is_outdated=True)
 
     def _retire_connections(self) -> None:
         with self._lock:

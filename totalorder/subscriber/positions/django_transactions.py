@@ -12,7 +12,9 @@ from django.db import transaction
 
 from totalorder.subscriber.monitoring.reporter import LOG
 from totalorder.subscriber.positions.continuity import Continuity, Fate, PostgresqlContinuity, SqliteContinuity
+from totalorder.subscriber.positions.failures import keep_statement
 from totalorder.subscriber.positions.store import Execute
+from totalorder.subscriber.redaction import redacted
 
 _PARAMETER = re.compile(r"(?<![:\w]):(\w+)")
 _LOCK_SQLITE = "UPDATE totalorder_positions SET nonce = nonce WHERE 0"
@@ -90,6 +92,7 @@ class _WatchedCursor:
         try:
             return method(*arguments, **named)
         except (db.Error, self.db.Database.Error) as error:
+            keep_statement(error, statement)
             current.continuity.note_error(error)
             raise
         finally:
@@ -238,10 +241,11 @@ class DjangoTransaction:
         self.is_open = False
         try:
             self._block.close()
-        except Exception:
+        except Exception as error:
             if not self._is_committed:
                 raise
-            LOG.exception("a callback of on_commit has failed; its event is committed, and is not repeated")
+            message = "a callback of on_commit has failed; its event is committed, and is not repeated"
+            LOG.error(message, exc_info=redacted(error))
         if not self._is_committed:
             raise db.OperationalError("Django has rolled the transaction back")
 

@@ -1,5 +1,6 @@
 """Classifies a database error by what it is, whichever driver raised it and wherever. Imports no driver."""
 
+import re
 import sqlite3
 from collections.abc import Iterator
 from enum import Enum, auto
@@ -76,6 +77,10 @@ _SQLITE_NAMES = {
     Cause.UNAVAILABLE: ("NOMEM", "READONLY", "IOERR", "CORRUPT", "FULL", "CANTOPEN", "PROTOCOL", "NOTADB"),
     Cause.DUPLICATE: ("CONSTRAINT_PRIMARYKEY", "CONSTRAINT_UNIQUE"),
 }
+_SQLITE_TOO_FEW = re.compile(r"table .* has \d+ columns but \d+ values were supplied")
+_MYSQL_OMITTED = (1136, 1364)
+"""A row has too few values, or a column has no default. An explicit NULL has another code."""
+_INSERT = re.compile(r"\bINTO\s+[^\s(]+(?:\s+AS\s+\w+)?\s*(?P<columns>\([^()]*\))?(?P<rest>.{0,10})", re.IGNORECASE)
 
 
 def cause_of(error: BaseException, unrelated: BaseException | None = None) -> Cause | None:
@@ -85,6 +90,49 @@ def cause_of(error: BaseException, unrelated: BaseException | None = None) -> Ca
     """
     found = {_own_cause(each) for each in _chain(error, {id(unrelated)})}
     return next((cause for cause in Cause if cause in found), None)
+
+
+def omits_column(error: BaseException, unrelated: BaseException | None = None) -> bool:
+    """Return whether a statement may have failed because it does not know a required column, as after a migration.
+
+    A NULL counts as the event's own only if the statement is known to set that column.
+    """
+    chain = list(_chain(error, {id(unrelated)}))
+    statements = [text for each in chain if isinstance(text := getattr(each, "statement", None), str)]
+    for each in chain:
+        packages = _packages(each)
+        is_sqlite = isinstance(each, sqlite3.Error)
+        if packages & _MYSQL_DRIVERS and _mysql_code(each) in _MYSQL_OMITTED:
+            return True
+        if is_sqlite and _SQLITE_TOO_FEW.match(str(each)):
+            return True
+        if (is_sqlite or packages & _DRIVERS) and (column := _null_column(each)) is not None:
+            return not any(_sets_column(statement, column, is_sqlite=is_sqlite) for statement in statements)
+    return False
+
+
+def _null_column(error: BaseException) -> str | None:
+    """Return the column of a NOT NULL violation in SQLite or PostgreSQL."""
+    if getattr(error, "sqlite_errorname", None) == "SQLITE_CONSTRAINT_NOTNULL":
+        return str(error).rpartition(".")[2]
+    if _sqlstate(error) != "23502":
+        return None
+    if error.args and isinstance(error.args[0], dict):  # pg8000
+        return error.args[0].get("c")
+    return getattr(getattr(error, "diag", error), "column_name", None)
+
+
+def _sets_column(statement: str, column: str, *, is_sqlite: bool) -> bool:
+    if (insert := _INSERT.search(statement)) is not None:
+        if insert["columns"] is None:  # PostgreSQL accepts fewer values than columns, but SQLite does not
+            return is_sqlite and not insert["rest"].upper().startswith("DEFAULT")
+        statement = insert["columns"]
+    return re.search(rf"(?<!\w){re.escape(column)}(?!\w)", statement, re.IGNORECASE) is not None
+
+
+def keep_statement(error: BaseException, statement: object) -> None:
+    """Attach the failed statement to a driver's error, under the name that SQLAlchemy's errors use."""
+    vars(error)["statement"] = statement
 
 
 def is_transaction_active(error: BaseException | None) -> bool:
@@ -110,7 +158,7 @@ def _chain(error: BaseException | None, seen: set[int]) -> Iterator[BaseExceptio
 
 
 def _own_cause(error: BaseException) -> Cause | None:
-    packages = {_package(each.__module__) for each in type(error).__mro__}  # a library may subclass a driver's errors
+    packages = _packages(error)
     if isinstance(error, RecordsRefused):
         return Cause.REJECTED
 
@@ -126,7 +174,7 @@ def _own_cause(error: BaseException) -> Cause | None:
     if packages & _MYSQL_DRIVERS:
         if type(error).__name__ == "PoolError":
             return Cause.UNAVAILABLE
-        code = getattr(error, "errno", None) or next(iter(error.args), None)
+        code = _mysql_code(error)
         if code == 1305 and "SAVEPOINT" in str(error):
             return None
         return next((cause for cause, codes in _MYSQL_CODES.items() if code in codes), None)
@@ -153,6 +201,10 @@ def _is_timeout_of_driver(error: OSError) -> bool:
     """Return whether `asyncio.timeout` or `wait_for` has cancelled a wait for a driver or its pool."""
     cancellation = error.__cause__ or error.__context__  # Early releases of Python 3.11 set only the latter.
     return isinstance(error, TimeoutError) and cancellation is not None and _is_from_driver(cancellation)
+
+
+def _mysql_code(error: BaseException) -> object:
+    return getattr(error, "errno", None) or next(iter(error.args), None)
 
 
 def _sqlstate(error: BaseException) -> str | None:
@@ -182,6 +234,10 @@ def _postgresql_cause(error: BaseException) -> Cause | None:
 
 def _by_prefix(table: dict[Cause, tuple[str, ...]], code: str) -> Cause:
     return next((cause for cause, prefixes in table.items() if code.startswith(prefixes)), Cause.REJECTED)
+
+
+def _packages(error: BaseException) -> set[str]:
+    return {_package(each.__module__) for each in type(error).__mro__}  # a library may subclass a driver's errors
 
 
 def _package(module: object) -> str:

@@ -68,6 +68,8 @@ _DELETE_LINES = f"{_DELETE} AND mark = ANY (string_to_array(:marks, chr(10)))"
 _LOCK = f"UPDATE totalorder_positions SET nonce = nonce WHERE {_OWN} AND {HAS_NONCE}"  # noqa: S608
 _AT_ONCE = 100
 """The number of marks that one statement inserts or deletes, except on PostgreSQL."""
+_LINES_AT_ONCE = 500
+"""The number that one statement deletes there. A whole window could exceed `statement_timeout` at every attempt."""
 _NOT_CLAIMED = "Create a new Subscriber when the database is available; nothing is lost"
 _NOT_MARKED = "Try again with a login that may create the table totalorder_marks and write to totalorder_schema"
 _NOT_READY = (
@@ -261,8 +263,9 @@ class Marks:
 
     def _delete(self, execute: Execute, marks: Collection[str]) -> None:
         listed = list(marks)
-        if listed and self._store._is_postgresql:
-            execute(_DELETE_LINES, {**self._values, "marks": "\n".join(listed)})
+        if self._store._is_postgresql:
+            for start in range(0, len(listed), _LINES_AT_ONCE):
+                execute(_DELETE_LINES, {**self._values, "marks": "\n".join(listed[start : start + _LINES_AT_ONCE])})
             return
         for start in range(0, len(listed), _AT_ONCE):
             some = {f"m{at}": mark for at, mark in enumerate(listed[start : start + _AT_ONCE])}

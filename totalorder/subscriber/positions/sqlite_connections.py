@@ -12,6 +12,8 @@ from contextlib import contextmanager
 from typing import Any
 from weakref import WeakSet
 
+from totalorder.subscriber.positions.failures import keep_statement
+
 WAIT_S = 5.0
 _CONFIGURING = (
     *("create_aggregate", "create_collation", "create_function", "create_window_function", "deserialize"),
@@ -44,11 +46,36 @@ class _Usage:
         return sqlite3.SQLITE_OK if self.authorizer is None else self.authorizer(action, *details)
 
 
+def _keeping_statement(method: Callable[..., Any]) -> Callable[..., Any]:
+    """The errors of sqlite3 lack their statement, which shows whether the handler knows a required column."""
+
+    def call(target: object, statement: str, parameters: object = (), /) -> Any:
+        try:
+            return method(target, statement, parameters)
+        except sqlite3.IntegrityError as error:
+            keep_statement(error, statement)
+            raise
+
+    return call
+
+
+class _Cursor(sqlite3.Cursor):
+    execute = _keeping_statement(sqlite3.Cursor.execute)
+    executemany = _keeping_statement(sqlite3.Cursor.executemany)
+
+
 class _Connection(sqlite3.Connection):
     """A connection whose `close` offers it for the next transaction."""
 
     __slots__ = ("_usage",)
     _usage: _Usage
+
+    execute = _keeping_statement(sqlite3.Connection.execute)
+    executemany = _keeping_statement(sqlite3.Connection.executemany)
+
+    def cursor(self, factory: Any = _Cursor) -> Any:
+        """See sqlite3."""
+        return super().cursor(factory)
 
     def __setattr__(self, name: str, value: object) -> None:
         super().__setattr__(name, value)

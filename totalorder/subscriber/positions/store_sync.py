@@ -234,7 +234,9 @@ class StoreSync:
             return
 
         position = parse_position(row.position)
-        if isinstance(position, Position) and position.log == kafka.log and position < kafka:
+        if not isinstance(position, Position) or (position.domain, position.log) != (kafka.domain, kafka.log):
+            return
+        if position < kafka:
             raise self._out_of_date(position, kafka)
 
     def _missing(self, kafka: Position, delivered_g: int) -> StateError:

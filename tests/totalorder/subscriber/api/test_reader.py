@@ -265,14 +265,15 @@ def gone(sim: Simulation, topic: str, partition: int, offset: int) -> None:
     sim.kafka.trim(Partition(topic, partition), offset)
 
 
-def test_earliest_is_one_point_after_all_deleted_events() -> None:
+def test_earliest_is_before_every_event_that_kafka_has() -> None:
     sim = backlog()
     everything = read(sim)
     gone(sim, "b", 0, 3)
-    last = max(event.g for event in everything if (event.topic, event.partition) == ("b", 0) and event.offset < 3)
-    rest = [event for event in everything if event.g > last]
-    assert summary(read(sim)) == summary(rest)
-    assert summary(read(sim, on_lost="skip")) == summary(rest)
+    with pytest.raises(EventsLost, match="History has a gap"):
+        read(sim)
+    got = read(sim, on_lost="skip")
+    assert [event.g for event in got] == [event.g for event in everything]
+    assert [(one.kafka_topic, one.first_offset) for one in got if isinstance(one, Lost)] == [("b", n) for n in range(3)]
     assert summary(read(sim, "ac")) == summary([event for event in everything if event.topic in "ac"])
 
 
@@ -291,7 +292,11 @@ def test_earliest_scans_stamps_only_as_far_as_events_may_be_deleted(deleted, mon
     scanned, first_offsets, walked, walk = [], seek.first_offsets, [], seek.StampsScanner.walk
     monkeypatch.setattr(seek.StampsScanner, "walk", lambda *a, **k: (walked.append(1) or one for one in walk(*a, **k)))
     monkeypatch.setattr(seek, "first_offsets", lambda *given: scanned.append(found := first_offsets(*given)) or found)
-    assert summary(read(sim, "ab")) == summary([event for event in everything if event.g > last])
+    if deleted:
+        with pytest.raises(EventsLost, match=f"it has deleted a later one, at g {last},"):
+            read(sim, "ab")
+    else:
+        assert summary(read(sim, "ab")) == summary(everything)
     assert (len(walked) < 20) == (len(scanned) < 8) == (deleted in (0, 2))
 
 
@@ -376,7 +381,7 @@ def test_deleted_stamps_are_never_skipped() -> None:
     for start in (everything[0].position, everything[11].position, datetime.fromtimestamp(1, UTC)):
         with pytest.raises(EventsLost, match=r"d.stamps\[\d\] reaches back to batch 4"):
             read(sim, start=start)
-    assert summary(read(sim)) == summary(everything[18:])
+    assert summary(read(sim, on_lost="skip")) == summary(everything[18:])
     # One partition reaches further back and shows where the third batch ends.
     sim = backlog()
     sim.kafka.trim(Partition("d.stamps", 0), 3)
@@ -404,8 +409,8 @@ def test_earliest_starts_after_a_stale_duplicate_at_the_start_of_the_log(late: t
     sim.publish("a")
     sim.tick(1)
     expected = [*((topic, n) for n in (5, 6) for topic in "abc"), ("a", 7)]
-    assert [(event.topic, event.n) for event in read(sim)] == expected
-    subscriber = sim.subscriber("ab", id="late", start="earliest")
+    assert [(event.topic, event.n) for event in read(sim, on_lost="skip")] == expected
+    subscriber = sim.subscriber("ab", id="late", start="earliest", on_lost="skip")
     assert [(event.topic, event.n) for event in take(subscriber, 5)] == [each for each in expected if each[0] != "c"]
 
 
@@ -426,7 +431,7 @@ def test_stale_duplicate_does_not_mislead_a_start_after_deleted_stamps(
     for topic in "abcabc":
         sim.publish(topic)
         sim.tick(1)
-    rest = read(sim)[-6:]
+    rest = read(sim, on_lost="skip")[-6:]
     start = rest[0].position.at(18)
     assert [event.g for event in rest] == [*range(19, 25)]
     assert summary(read(sim, start=start)) == summary(rest)
@@ -444,7 +449,7 @@ def test_domain_whose_stamps_all_expired_is_read_from_now() -> None:
         sim.kafka.trim(Partition("d.stamps", number), sim.kafka.end(Partition("d.stamps", number)))
     with pytest.raises(EventsLost, match="reaches back to offset 6"):
         reader_of(sim, start=stored)
-    readers = [reader_of(sim, start="now"), reader_of(sim)]
+    readers = [reader_of(sim, start="now"), reader_of(sim, on_lost="skip")]
     sim.publish("b")
     assert [taken(reader).n for reader in readers] == [13, 13]
 

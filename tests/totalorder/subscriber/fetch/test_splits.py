@@ -37,7 +37,9 @@ def rest(subscriber: Subscriber) -> list[bytes | None]:
 
 
 def reader(sim: Simulation, **more: Any) -> Reader:
-    return Reader(list("abc"), domain="d", transport=sim.transport(), clock=lambda: sim.now, **more)
+    """Events outlive their stamps here, which "earliest" accepts only with on_lost="skip"."""
+    on_lost = "skip" if more.get("start", "earliest") == "earliest" else "fail"
+    return Reader(list("abc"), domain="d", transport=sim.transport(), on_lost=on_lost, clock=lambda: sim.now, **more)
 
 
 def expire(sim: Simulation, numbers: range) -> None:
@@ -355,7 +357,7 @@ def test_earliest_is_after_two_splits_if_all_stamps_between_them_expired(who: st
     if who == "reader":
         assert values(list(reader(sim, until="now"))) == expected
     else:
-        assert rest(sim.subscriber("abc", start="earliest")) == expected
+        assert rest(sim.subscriber("abc", start="earliest", on_lost="skip")) == expected
 
 
 def test_stamps_before_a_split_are_not_scanned_if_new_partitions_are_trimmed(

@@ -396,7 +396,7 @@ def test_next_process_resumes_from_an_unconfirmed_commit(sim, shop, topics, live
     shop.commit(first, drain(first)[:7])
     assert first.poll(5) is None  # the position in Kafka is saved meanwhile
     assert isinstance(shop.row, LivePosition)
-    second = shop.start(topics, live=live)
+    second = shop.start(topics, live=live, initial="now")
     assert isinstance(shop.row, Position)
     shop.commit(second, drain(second))
     assert shop.effects == sim.stamped_values()
@@ -473,8 +473,8 @@ def test_a_store_continues_without_repeats_after_a_topic_was_deleted_before_its_
 
 def test_compaction_after_the_stamp_is_no_contradiction(sim, shop, monkeypatch):
     monkeypatch.setattr(FetchedEvents, "end_from", lambda *_: None)  # as when the live side's copy was evicted
-    sim.kafka.policies["a"] = "compact"
     subscriber = shop.ahead()
+    sim.kafka.policies["a"] = "compact"
     sim.write("a", "old", key=b"k")
     subscriber._session._transport.paused.add(Partition("a", 0, sim.kafka.ids["a"]))
     events = drain(subscriber)

@@ -51,7 +51,7 @@ def test_only_the_position_and_the_finished_events_pass_to_the_new_id(url):
     check_takeovers(to.SqlAlchemyPositions(engine), "a", "b", "c")
     if engine.dialect.name in ("sqlite", "postgresql"):
         use_database("default", url)
-        check_takeovers(to.DjangoPositions(), "x", "y", "z")
+        check_takeovers(to.DjangoPositions(adopt=True), "x", "y", "z")
 
 
 def test_a_row_of_another_order_is_no_dump(tmp_path):

@@ -21,12 +21,12 @@ class Service:
         monkeypatch.setattr(consumer, "KafkaLinks", lambda _, *, live, **__: SimLinks(self.network, live=live))
         FederationAdmin(self.network.federation, SimLinks(self.network), timeout_s=5).join(lambda site: None)
 
-    def start(self, kind, **settings):
+    def start(self, kind, *, adopt=False, **settings):
         if kind == "domain":
             settings = {"topics": ["a"], **self.sim.settings("s", None), **settings}
         else:
             settings = {"topics": ["eu/a"], "id": "s", "federation": self.network.federation, **settings}
-        to.Subscriber(**settings, positions=to.SqlitePositions(self.path)).close()
+        to.Subscriber(**settings, positions=to.SqlitePositions(self.path, adopt=adopt)).close()
 
     def execute(self, statement):
         with closing(sqlite3.connect(self.path)) as connection, connection:
@@ -56,7 +56,7 @@ def test_a_change_is_refused_until_the_old_row_is_deleted(service, old, new):
 def test_other_ids_and_other_sites_may_share_the_store(service):
     service.start("domain")
     service.start("federation", id="other")
-    service.start("federation", topics=["us/a"])
+    service.start("federation", topics=["us/a"], adopt=True)
     service.start("domain")
 
 

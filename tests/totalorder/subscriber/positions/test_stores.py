@@ -276,7 +276,7 @@ def test_ack_after_giving_up_does_not_move_the_position_back(shop: Shop) -> None
         mine.unsubscribe(drain=False)
         with pytest.raises(AlreadyDone):
             shop.commit(mine, event)
-    subscriber(sim, shop).close()
+    subscriber(sim, shop, initial="now").close()
 
 
 def test_event_of_another_subscriber_does_not_move_the_position_past_pending_events(shop: Shop) -> None:
@@ -403,12 +403,12 @@ def test_first_grant_that_only_the_store_knows_is_not_skipped(file: Shop, monkey
         patch.setattr(KafkaPositionLog, "save", dies)
         for _ in range(2):
             with pytest.raises(SimCrash):
-                subscriber(sim, file)
+                subscriber(sim, file, initial="now")
             sim.publish("a")
             sim.tick(0)
     sim.kafka.compact(Partition("d.grants", 0))
     with pytest.raises(StateError, match=r"Read the missing events with a Reader, from \S+\b1 through \S+\b3,"):
-        subscriber(sim, file)
+        subscriber(sim, file, initial="now")
 
 
 def test_fenced_process_gets_fenced_however_far_the_order_has_advanced(shop: Shop) -> None:
@@ -476,7 +476,7 @@ def test_store_follows_changes_and_ends_of_the_subscription(shop: Shop) -> None:
     mine.close()
     publish(sim, "nobody's")
     sim.tick(0)
-    mine = subscriber(sim, shop)
+    mine = subscriber(sim, shop, initial="now")
     publish(sim, "5")
     handle(shop, mine, 1)
     assert shop.effects == [*"12345"]
@@ -516,7 +516,7 @@ def test_unsubscribe_discards_events_although_their_transaction_was_rolled_back(
         shop.commit(mine, polled(mine), fails=True)
     mine.unsubscribe(drain=False)
     mine.close()
-    with subscriber(sim, shop) as mine:
+    with subscriber(sim, shop, initial="now") as mine:
         publish(sim, "3")
         handle(shop, mine, 1)
     assert shop.effects == [*"13"]

@@ -44,6 +44,10 @@ def start(sim, *, is_live=True, kind="subscriber", **settings):
     return getattr(sim, kind)("ab", **live, **settings)
 
 
+def by_key(event):
+    return None if event.key is None else [event.key]
+
+
 def write(sim, *texts):
     for text in texts:
         sim.write("a", text)
@@ -256,7 +260,7 @@ def test_concurrent_run_that_fails_reports_its_window_up_to_the_last_started_eve
     for value, key in (("fails", b"k"), ("blocked", b"k"), ("ahead", b"other"), ("also blocked", b"k")):
         sim.write("a", value, key=key)
     with pytest.raises(HandlerFailed):
-        serve(sim, handler, is_async=False, options={"concurrency": 2}, is_live=is_live)
+        serve(sim, handler, is_async=False, options={"concurrency": 2, "keys": by_key}, is_live=is_live)
     assert rows(sim, "outcome", "attempts") == [
         ("fails", "failed", 1),
         ("blocked", "unstarted", 0),
@@ -324,7 +328,7 @@ def test_events_that_a_killed_process_committed_out_of_turn_are_inferred(sim, is
             overtaken.set()
 
     with suppress(SimCrash):
-        killed.run(handler, concurrency=1, retry=Retry(first_s=1_000, most_s=1_000))
+        killed.run(handler, concurrency=1, keys=by_key, retry=Retry(first_s=1_000, most_s=1_000))
     assert overtaken.is_set()
 
     with start(sim, is_live=is_live, positions=store) as subscriber:

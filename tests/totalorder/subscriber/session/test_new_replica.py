@@ -424,10 +424,10 @@ def test_an_empty_store_of_a_federation_is_refused_after_retention(tmp_path, ini
 
 def test_a_restart_in_a_federation_adds_only_a_topic_without_events():
     sites = Operated()
-    kafka = sites.us.transport.kafka
     for name in "bc":
-        kafka.create(name, 1)
-    kafka.append(Partition("c", 0), value=b"")
+        for site in sites.sites.values():
+            site.transport.kafka.create(name, 1)
+    sites.us.transport.kafka.append(Partition("c", 0), value=b"")
     sites.service("s", initial="complete").stop()
     sites.service("s", topics=("a", "b"), initial="complete").stop()
     with pytest.raises(to.SettingsError, match=r"Added topic has earlier events.*'us/c'"):

@@ -116,7 +116,7 @@ def test_a_topic_with_events_is_added_only_where_the_caller_says(sim, initial, c
     sim.publish("a", "1")
     assert sim.received("a", initial=initial) == ["1"]
     for _ in range(2):
-        with pytest.raises(to.SettingsError, match=r"Added topic has earlier events.* of 'b'"):
+        with pytest.raises(to.SettingsError, match=r"Added topic has earlier events.* to 'b'"):
             sim.start(**choice, initial=initial)
 
     sim.publish("a", "2")
@@ -172,5 +172,5 @@ def test_a_topic_from_keys_is_refused_only_if_it_has_events():
     sim.write("a", "1", key=b"y")
     sim.start("x", initial="complete").close()
     sim.start("xz", initial="complete").close()
-    with pytest.raises(to.SettingsError, match=r"Added topic has earlier events.* of 'y'"):
+    with pytest.raises(to.SettingsError, match=r"Added topic has earlier events.* to 'y'"):
         sim.start("xyz", initial="complete")

@@ -15,6 +15,7 @@ from totalorder.subscriber.batch import bytes_of
 from totalorder.subscriber.event import Event, describe_error, event_label
 from totalorder.subscriber.handlers.attempts import Attempts, Recorder, _Failure, _History
 from totalorder.subscriber.handlers.batching.boundaries import Boundary, NotShared
+from totalorder.subscriber.handlers.batching.limit import BatchLimit
 from totalorder.subscriber.handlers.batching.stores import Boundaries
 from totalorder.subscriber.handlers.host import Host, Item
 from totalorder.subscriber.handlers.policy import RULES, FailurePolicy, Kind
@@ -82,6 +83,7 @@ class BatchAttempts(Attempts):
         assert host.store is not None, "only a store has transactions"
         self._connections = host.store
         self._boundaries = Boundaries(host.source.clock)
+        self._limit = BatchLimit(MAX_EVENTS)
         self._suspects: set[int] = set()
         """The events that have failed in a batch, by delivery number."""
         self._doubts: dict[int, _Doubt] = {}
@@ -103,6 +105,7 @@ class BatchAttempts(Attempts):
         """Commit a prefix of events whose first may be in a batch. If it is empty, that one now needs its own."""
         had_conflict = False
         while True:
+            events = events[: self._limit.events]
             progress = _TransactionProgress()
             self._open[events[0].sequence] = events, progress
             try:
@@ -112,6 +115,7 @@ class BatchAttempts(Attempts):
             finally:
                 del self._open[events[0].sequence]
             if failure is None:
+                self._limit.note_commit(progress.handled)
                 return Committed(progress.handled, had_conflict)
 
             had_conflict |= failure.kind is Kind.CONFLICT
@@ -127,6 +131,8 @@ class BatchAttempts(Attempts):
         LOG.debug("a batch from %s failed: %s", event_label(events[0]), describe_error(failure.error))
         if RULES[kind].reconnects:
             self._connections.reconnect()
+            if count:
+                self._limit.note_timeout(count)
 
         if RULES[kind].reads_store:
             doubt = _Doubt(events[:count])

@@ -70,8 +70,8 @@ def check_no_late_topics(id: str, late: Collection[str]) -> None:  # noqa: A002
     """Raise SettingsError if a restart adds topics whose earlier events the id would never get."""
     if late:
         raise LateTopic(
-            f"Added topic has earlier events: subscriber {id!r} would never receive those of "
-            f"{few([*map(repr, sorted(late))], _MAX_NAMED)}",
+            f"Added topic has earlier events: subscriber {id!r} is not subscribed to "
+            f"{few([*map(repr, sorted(late))], _MAX_NAMED)}, and would never receive those events",
             remedy="To apply them, start a new id (for a Service, a new `replica`) on an empty database, or on a dump "
             'of a replica that reads the topic. To start the topic at its next event, pass initial="now" '
             "(--initial now) for one start. Replicas then stay equal only if the topic is idle until all have started",
@@ -83,6 +83,8 @@ def has_events(transport: Transport, domain: str, topic: str, topic_by: str, oth
     if topic_by == "topic":
         return has_had_records(transport, topic)
     partitions = transport.partitions(DomainTopics(domain=domain).stamps)
+    if not partitions:
+        return False
     return StartLocator(transport, domain, TopicFilter((topic,)), partitions, others).first_n() is not None
 
 
