@@ -68,6 +68,16 @@ class DomainTopics:
         """The latest snapshot of the sequencer's state. It has one partition, and the job deletes older snapshots."""
         return f"{self.domain}.state"
 
+    @property
+    def services(self) -> str:
+        """The event topic in which the domain's services order their ticks and commands. The first one creates it."""
+        return f"{self.domain}.services"
+
+    @property
+    def history(self) -> str:
+        """The log in which the replicas of the domain's services record their results. It is not ordered."""
+        return f"{self.domain}.history"
+
     def replaceable(self) -> frozenset[str]:
         """Returns the internal topics that the job creates again at its next start if they were deleted."""
         return frozenset({self.receipts, self.slices, self.state})
