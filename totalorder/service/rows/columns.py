@@ -20,6 +20,8 @@ from uuid import UUID
 from sqlalchemy import types
 from sqlalchemy.types import TypeEngine
 
+from totalorder.errors import Error, EventRejected
+
 MAX_JSON_DEPTH = 31
 """MariaDB's limit."""
 _JSON_INTEGER_FROM = 1e16
@@ -35,11 +37,20 @@ class Unfit(Exception):
     """A column cannot hold a value. The message completes "cannot hold", and does not quote the value."""
 
 
-class WrongType(Unfit):
+class UnfitType(Unfit):
     """The value does not even have the column's type."""
 
     def __init__(self, value: object) -> None:
         super().__init__("None" if value is None else f"a value of the type {type(value).__name__}")
+        self.is_bug = value is not None
+        """None is a missing value, which can come from a valid payload."""
+
+
+class WrongType(Error):
+    """A handler has given a column a value of another type. That is a bug, so it does not reject the event."""
+
+    rejection: EventRejected
+    """What 0.11.0 raised instead. A replay of that release's events needs it."""
 
 
 class Unsupported(Exception):
@@ -109,7 +120,7 @@ def nullable(codec: Codec) -> Codec:
 
 def _store_boolean(value: object) -> bool:
     if not isinstance(value, bool):
-        raise WrongType(value)
+        raise UnfitType(value)
     return value
 
 
@@ -130,7 +141,7 @@ def _integer(bits: int) -> Codec:
     def store(value: Any) -> Any:
         if type(value) is not int:
             if not isinstance(value, int) or isinstance(value, bool):
-                raise WrongType(value)
+                raise UnfitType(value)
             value = int(value)
         if not start <= value < end:
             raise Unfit(f"an integer of more than {bits} bits")
@@ -147,7 +158,7 @@ def _float(column_type: types.Float[Any]) -> Codec:
 
 def _store_float(value: object) -> float:
     if not isinstance(value, int | float | Decimal) or isinstance(value, bool):
-        raise WrongType(value)
+        raise UnfitType(value)
     try:
         number = float(value)
     except (OverflowError, ValueError):
@@ -166,7 +177,7 @@ def _numeric(column_type: types.Numeric[Any]) -> Codec:
 
     def store(value: object) -> Decimal:
         if not isinstance(value, int | float | Decimal) or isinstance(value, bool):
-            raise WrongType(value)
+            raise UnfitType(value)
         exact = Decimal(f"{value:.15g}" if isinstance(value, float) else value)  # PostgreSQL's conversion
         rounded = context.quantize(exact, step)
         if not rounded.is_finite():
@@ -186,7 +197,7 @@ def _text(max_chars: float, max_bytes: float) -> Codec:
     def store(value: Any) -> Any:
         if type(value) is not str:
             if not isinstance(value, str):
-                raise WrongType(value)
+                raise UnfitType(value)
             value = str.__str__(value)[:]  # a member of a StrEnum becomes its text
         if len(value) > max_chars:
             raise Unfit(f"a text of more than {max_chars} characters")
@@ -209,7 +220,7 @@ def _encoded(text: str) -> bytes:
 def _binary(max_bytes: float) -> Codec:
     def store(value: object) -> bytes:
         if not isinstance(value, bytes | bytearray | memoryview):
-            raise WrongType(value)
+            raise UnfitType(value)
         if len(content := bytes(value)) > max_bytes:
             raise Unfit(f"more than {max_bytes} bytes")
         return content
@@ -237,7 +248,7 @@ def _enum(column_type: types.Enum) -> Codec:
 def _uuid(*, is_text: bool) -> Codec:
     def store(value: object) -> UUID | str:
         if not isinstance(value, UUID | str):
-            raise WrongType(value)
+            raise UnfitType(value)
         try:
             parsed = UUID(str(value))
         except ValueError:
@@ -252,7 +263,7 @@ def _uuid(*, is_text: bool) -> Codec:
 
 def _store_date(value: object) -> date:
     if not isinstance(value, date) or isinstance(value, datetime):
-        raise WrongType(value)
+        raise UnfitType(value)
     return date(value.year, value.month, value.day)
 
 
@@ -261,7 +272,7 @@ def _datetime(*, is_aware: bool) -> Codec:
 
     def store(value: object) -> datetime:
         if not isinstance(value, datetime):
-            raise WrongType(value)
+            raise UnfitType(value)
         try:
             moment = value if value.utcoffset() is None else value.astimezone(UTC)
         except OverflowError:
@@ -279,7 +290,7 @@ def _datetime(*, is_aware: bool) -> Codec:
 def _json(max_bytes: float) -> Codec:
     def store(value: object) -> str:
         if value is None:
-            raise WrongType(value)
+            raise UnfitType(value)
         if isinstance(value, int | float) and not isinstance(value, bool):
             raise Unfit("a number outside a list or an object")  # SQLite would convert its text
         text = _json_text(_plain(value, MAX_JSON_DEPTH))
@@ -314,7 +325,7 @@ def _plain(value: object, depth: int) -> object:
         return [_plain(item, depth - 1) for item in value]
     if isinstance(value, Mapping):
         return {_key_text(key): _plain(item, depth - 1) for key, item in value.items()}
-    raise WrongType(value)
+    raise UnfitType(value)
 
 
 def _key_text(key: object) -> str:
@@ -322,4 +333,4 @@ def _key_text(key: object) -> str:
         return _encoded(key).decode()
     if key is None or isinstance(key, int | float):
         return json.dumps(_plain(key, 0))
-    raise WrongType(key)
+    raise UnfitType(key)

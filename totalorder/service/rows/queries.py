@@ -12,7 +12,7 @@ from sqlalchemy.sql.expression import GenerativeSelect, TableSample
 from sqlalchemy.sql.functions import FunctionElement
 
 from totalorder.errors import Error, EventRejected
-from totalorder.service.rows.columns import Unfit, Unsupported, WrongType, codec_of
+from totalorder.service.rows.columns import Unfit, UnfitType, Unsupported, codec_of
 from totalorder.service.rows.tables import Table
 
 FUNCTIONS = ("abs", "coalesce", "count", "length", "max", "min", "nullif", "sum")
@@ -90,7 +90,7 @@ def _check_parameter(parameter: BindParameter[Any]) -> None:
         for value in values or ():
             try:
                 store(value)
-            except WrongType:
+            except UnfitType:
                 continue
             except Unfit as unfit:
                 raise EventRejected(f"A query cannot compare with {unfit}", kind="ConstraintViolated") from None

@@ -13,7 +13,7 @@ from sqlalchemy import Column, ColumnDefault, PrimaryKeyConstraint, UniqueConstr
 from sqlalchemy.orm import Mapper
 
 from totalorder.errors import Error, EventRejected, SettingsError
-from totalorder.service.rows.columns import Codec, Convert, Unfit, Unsupported, WrongType, codec_of, nullable
+from totalorder.service.rows.columns import Codec, Convert, Unfit, UnfitType, Unsupported, WrongType, codec_of, nullable
 from totalorder.service.rows.converters import ColumnRule, Stored as Stored, generate
 from totalorder.service.rows.plain import plain_class
 
@@ -58,7 +58,7 @@ class Table:
 
         self._names = [field.name for field in self.fields]
         self.stored, self.changed = generate([self._rule(field) for field in self.fields], self.refuse_key)
-        """See Converters. They raise EventRejected."""
+        """See Converters. They raise EventRejected or WrongType."""
         self._loads = [(field.name, field.codec.load) for field in self.fields if field.codec.load]
         self.shows: Sequence[tuple[str, Convert]] = [(it.name, it.codec.show) for it in self.fields if it.codec.show]
         self.defaults = [(field.name, make) for field in self.fields if (make := _default_of(field.column))]
@@ -78,7 +78,7 @@ class Table:
     # --- keys ---------------------------------------------------------------------------------------------------------
 
     def key_from(self, given: object) -> Any:
-        """Return the key that a handler means, or None if no row can have it. Raises EventRejected for a wrong type."""
+        """Return the key that a handler means, or None if no row can have it. Raises WrongType."""
         parts = (given,) if self.key_name else given
         if not isinstance(parts, tuple) or len(parts) != len(self.key_fields):
             names = ", ".join(field.name for field in self.key_fields)
@@ -89,19 +89,19 @@ class Table:
             try:
                 stored.append(field.codec.store(part))
             except Unfit as unfit:
-                if part is None or not isinstance(unfit, WrongType):
-                    return None
-                raise self._rejection(field.name, unfit) from None
+                if isinstance(error := self._error(field.column, unfit), WrongType):
+                    raise error from None
+                return None
         return stored[0] if self.key_name else tuple(stored)
 
     def new_key(self, row: object) -> Any:
-        """Return the key in a handler's row. Raises EventRejected."""
+        """Return the key in a handler's row. Raises EventRejected or WrongType."""
         stored = []
-        for name, _, codec in self.key_fields:
+        for name, column, codec in self.key_fields:
             try:
                 stored.append(codec.store(getattr(row, name)))
             except Unfit as unfit:
-                raise self._rejection(name, unfit) from None
+                raise self._error(column, unfit) from None
         return stored[0] if self.key_name else tuple(stored)
 
     def key_of(self, row: Stored) -> Any:
@@ -131,13 +131,22 @@ class Table:
             try:
                 return field.codec.store(value)
             except Unfit as unfit:
-                raise self._rejection(field.name, unfit) from None
+                raise self._error(field.column, unfit) from None
 
         return ColumnRule(field.name, bool(field.column.primary_key), store, field.codec.as_is)
 
-    def _rejection(self, name: str, unfit: Unfit) -> EventRejected:
-        column = next(field.column for field in self.fields if field.name == name)
-        return EventRejected(f"The column {self.name}.{column.name} cannot hold {unfit}", kind="ConstraintViolated")
+    def _error(self, column: Column[Any], unfit: Unfit) -> EventRejected | WrongType:
+        subject = f"The column {self.name}.{column.name}"
+        rejection = EventRejected(f"{subject} cannot hold {unfit}", kind="ConstraintViolated")
+        if not (isinstance(unfit, UnfitType) and unfit.is_bug):
+            return rejection
+
+        error = WrongType(
+            f"{subject} has the type {type(column.type).__name__}, and cannot hold {unfit}",
+            remedy="Convert the value, or correct the annotation of the payload that it comes from",
+        )
+        error.rejection = rejection
+        return error
 
 
 def models_of(given: object) -> list[type]:
