@@ -23,6 +23,7 @@ from totalorder.subscriber.api.standby_source import StandbySource
 from totalorder.subscriber.batch import EventBatch
 from totalorder.subscriber.event import Event, is_rebuilt
 from totalorder.subscriber.fetch.cursor import OPEN_S, STORE_OPEN_S
+from totalorder.subscriber.joining import current_joining
 from totalorder.subscriber.live.events import LiveBatch, LiveEvent
 from totalorder.subscriber.live.subscribing import LiveSubscription
 from totalorder.subscriber.live_position import check_domain
@@ -60,6 +61,8 @@ class DomainSubscriptionSource(DomainSource, StandbySource):
         self._check(options)
         choice = self.choose(options.topics, options.pattern)
         self._guard = guard
+        self._may_gain_topics = bool(current_joining().topics)
+        """Whether the next process may add topics at the store's row, which `close` must then leave where it is."""
         self._checked_topics: set[str] = set()
         self._acknowledged = 0
         """The number of the last delivery that the application has acknowledged."""
@@ -442,6 +445,8 @@ class DomainSubscriptionSource(DomainSource, StandbySource):
     def close(self, failure: Error | None) -> None:
         """See StreamSource."""
         self._tracker.close()
+        if self._may_gain_topics and self.session.stored is not None:
+            self.session.stored.may_advance = False
         try:
             if isinstance(failure, Interrupted | Defect):
                 self.transport.close()  # the last saved position remains valid

@@ -68,6 +68,8 @@ class StoreSync:
         self._claimed_g = 0
         self._claimed_row: AnyPosition | None = None
         self._is_unconfirmed = False
+        self.may_advance = True
+        """Whether `covers` may move the row beyond the last position that the application has committed."""
 
         self.sequence = 0
         """The application's last delivery number that is known to be committed."""
@@ -346,6 +348,9 @@ class StoreSync:
         is_covered = position <= self.done
         if self._acked or (is_covered and self._live_row is None):
             return is_covered  # in the first case, an application transaction is open or was rolled back
+
+        if not is_covered and not self.may_advance:
+            return False
 
         position = max(position, self.done)
         waits = waits and not is_covered

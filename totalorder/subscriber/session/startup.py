@@ -16,6 +16,7 @@ from totalorder.subscriber.delivery.machine import DeliveryMachine
 from totalorder.subscriber.delivery.topic_set_change import if_all_match
 from totalorder.subscriber.event import position_of
 from totalorder.subscriber.fetch.tails import LogTails
+from totalorder.subscriber.joining import current_joining
 from totalorder.subscriber.live_position import AnyPosition, LivePosition, compare, parse_position
 from totalorder.subscriber.options import Options
 from totalorder.subscriber.position import Position, witnessed
@@ -120,6 +121,7 @@ class Takeover:
         self._subscription = subscription
         self._waiting = waiting
         self._receipt_log = receipt_log
+        self._joining = current_joining()
 
         self._history = GrantHistory(id=options.id, nonce=options.nonce)
         self._early = EarlyStart(transport, options, subscription, waiting, self._history, stored)
@@ -209,12 +211,14 @@ class Takeover:
             # 4. Find what is finished after the position: in the store, beyond the stamps, and in the group.
             if plan.claims_row:
                 start = self._with_row(start, claim)
+            self._joining.verify()
             if plan.basis is Basis.SAVED:
                 start = self._with_unstamped(start, claim, choice)
                 assert claim.saved is not None
                 assert start.position is not None
                 added = self._added(replace(claim.saved, position=start.position), topics)
                 check_no_late_topics(self._options.id, added)
+                start = start._replace(position=self._with_joining(start.position, claim.grant))
             if plan.basis is not Basis.GROUP:
                 is_restored = partial(self._is_restored, plan, claim)
                 chosen = start.position if start.is_chosen else None
@@ -270,9 +274,14 @@ class Takeover:
             return []
         if self._stored is None and not self._former:
             return []  # without a store, an id that has unsubscribed starts again at the present
-        unbroken = self._history.unbroken(saved)
+        unbroken = self._history.unbroken(saved) | self._joining_topics(saved.position)
         patterns = [TopicFilter(pattern=pattern) for pattern in saved.position.patterns.values() if self._former]
         return [name for name in topics if name not in unbroken and not any(one.selects(name) for one in patterns)]
+
+    def _joining_topics(self, saved: AcknowledgedProgress) -> frozenset[str]:
+        """Return the topics that start at the store's row. They join by a pattern, which needs Kafka's own topics."""
+        can_join = self._stored is not None and saved.topic_by == "topic" and saved.min_subscriptions == 1
+        return self._joining.topics if can_join else frozenset()
 
     # --- the request --------------------------------------------------------------------------------------------------
 
@@ -472,6 +481,15 @@ class Takeover:
             done = self._early.acknowledged(saved, self._origin, grant.batch)
             return start._replace(done_g=0 if done.events or done.g > grant.g else done.g)
         return start
+
+    def _with_joining(self, saved: AcknowledgedProgress, grant: Grant) -> AcknowledgedProgress:
+        if not (topics := self._joining_topics(saved)):
+            return saved
+        assert self._stored is not None
+        row_g = max(saved.g, self._stored.claimed_g)
+        if row_g >= grant.g:
+            return saved  # `StoreSync.begin` reports a row that is ahead of the domain
+        return self._points.with_joining_topics(saved, grant, topics, self._origin.at(row_g))
 
     def _is_restored(self, plan: StartPlan, claim: _Claim, former: str, waits: bool) -> bool:
         """Return whether the process resumes from a row that is before a position which the store has had."""

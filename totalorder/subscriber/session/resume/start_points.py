@@ -2,7 +2,7 @@
 
 import logging
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from datetime import datetime
 from typing import Literal
@@ -50,7 +50,7 @@ class StartPoints:
         if choice.pattern is None or saved.patterns:
             return saved
 
-        saved_through = saved.pending[-1].g if saved.pending else saved.switched_g
+        saved_through = _last_change_g(saved)
         pending = (*saved.pending, *self._changes_between(saved_through, grant))
         if not (sets := _last_matching_sets(saved, pending, choice.pattern)):
             return saved
@@ -75,23 +75,60 @@ class StartPoints:
             saved, pending=pending, stamps=found.stamps, stamps_partitions=found.stamps_partitions, patterns=patterns
         )
 
+    def with_joining_topics(
+        self, saved: AcknowledgedProgress, grant: Grant, topics: Collection[str], row: Position
+    ) -> AcknowledgedProgress:
+        """Extend a position so that these topics belong to every set that applies after the store's row.
+
+        A set that lacks one gets a pattern, because a pattern's topics need no grant. The machine saves that pattern
+        with the position, so a later process continues in the same way.
+        """
+        written = {name for name in grant.topics if name in topics and grant.clock[name]}
+        pending = (*saved.pending, *self._changes_between(_last_change_g(saved), grant))
+        patterns = dict(saved.patterns)
+        gained = set[str]()
+
+        for g, held in _sets_after(saved, pending, row.g).items():
+            former = patterns.get(g)
+            if lacking := {name for name in written - held if if_all_match(former, [name]) is None}:
+                listed = "|".join(map(re.escape, sorted(held | lacking)))
+                patterns[g] = listed if former is None else f"{former}|{listed}"
+                gained |= lacking
+        if not gained or (found := self._scan(saved, sorted(gained), row.g, grant, row)) is None:
+            return saved
+
+        # The offsets of a topic that is not in the set may have passed its events. The stamps give the right ones.
+        sources = {source: offset for source, offset in saved.sources.items() if source.topic in saved.topics.values()}
+        return replace(
+            saved,
+            pending=pending,
+            sources=sources,
+            stamps=found.stamps,
+            stamps_partitions=found.stamps_partitions,
+            patterns=dict(sorted(patterns.items())),
+        )
+
     def _changes_between(self, after: int, grant: Grant) -> list[Link]:
         """Return the id's subscription changes after g `after` and before `grant`, in order and without duplicates."""
         own = {one.g: one for one in self._history.answers if isinstance(one, Grant | Ended) and one.id == grant.id}
         return [own[g] for g in sorted(own) if after < g < grant.g]
 
     def _scan(
-        self, saved: AcknowledgedProgress, topics: Sequence[str], after: int, grant: Grant
+        self, saved: AcknowledgedProgress, topics: Sequence[str], after: int, grant: Grant, row: Position | None = None
     ) -> AcknowledgedProgress | None:
         """Return the clocks of `topics` at g `after`, with marks for all stamps partitions from where `saved` resumes.
 
-        If those stamps were deleted, raises EventsLost, or returns None with on_lost="skip".
+        With `row`, the marks also precede that position, which an idle subscription's marks have passed. If those
+        stamps were deleted, raises EventsLost, or returns None with on_lost="skip".
         """
         locator = self._locator(TopicFilter(tuple(name for name in topics if name in grant.topics), NO_TOPIC), grant)
         batches = [mark.batch for mark in saved.stamps.values()]
         batches = batches or [change.batch - 1 for change in self._changes_between(saved.g, grant)]
 
         try:
+            if row is not None:
+                marks, _ = locator.find(row, self._history.answers)
+                batches += [mark.batch for mark in marks.values()]
             return locator.progress(locator.marks_after(min(batches, default=0)), after, grant)
         except EventsLost as error:
             names = few([repr(name) for name in topics], _MAX_NAMED)
@@ -218,6 +255,27 @@ def _first_stamps(
 
     starts = {source: starts.get(source, grant.next_offsets[source]) for source in events}
     return g, {source: start for source, start in starts.items() if start > events[source]}
+
+
+def _last_change_g(saved: AcknowledgedProgress) -> int:
+    return saved.pending[-1].g if saved.pending else saved.switched_g
+
+
+def _sets_after(saved: AcknowledgedProgress, changes: Sequence[Link], row_g: int) -> dict[int, set[str]]:
+    """Return the sets that apply after `row_g`, each under its key in `AcknowledgedProgress.patterns`."""
+    if saved.pattern_g is not None:
+        first_g = saved.pattern_g
+    else:  # the key of the first set must precede all changes
+        first_g = min([row_g, *(change.g - 1 for change in changes)])
+
+    sets = {first_g: set(saved.topics.values())}
+    for change in changes:
+        if isinstance(change, Ended) and change.reason == "expired":
+            continue  # a set continues after its lease has expired
+        if change.g <= row_g:
+            sets.clear()
+        sets[change.g] = set(change.topics) if isinstance(change, Grant) else set()
+    return sets
 
 
 def _last_matching_sets(
