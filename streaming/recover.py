@@ -394,7 +394,7 @@ class _Recovery:
         cold, settings = made.state.cold, self._settings
         retired = {cold.kafka_topics[rank] for rank in cold.retired}
         read = {source.kafka_topic for source in cut.sources if source.topic != settings.own_topics.control} - retired
-        absent = sorted(topic for topic in read if not settings.selects(topic.name))
+        absent = sorted(topic for topic in read if not (settings.selects(topic.name) or settings.matches(topic.name)))
         present = self._topics.ids(topic.name for topic in absent) if absent else {}
         if names := [topic.name for topic in absent if present.get(topic.name) == topic.topic_id]:
             raise StateError(

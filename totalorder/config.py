@@ -333,7 +333,7 @@ class Settings(BaseSettings):
             raise ValueError("give either topics or topic_pattern, and not both")
         if mine := sorted(own.intersection(self.topics)):
             raise ValueError(f"topics: {mine[0]} is an internal topic of the domain and cannot be an event topic")
-        if unknown := [name for name in self.topic_order if not self.selects(name)]:
+        if unknown := [name for name in self.topic_order if not (self.selects(name) or self.matches(name))]:
             raise ValueError(f"topic_order: {unknown[0]} is not one of the event topics")
         if self.shards > self.stamps_partitions:
             raise ValueError(f"shards ({self.shards}) cannot be more than stamps_partitions ({self.stamps_partitions})")
@@ -355,7 +355,11 @@ class Settings(BaseSettings):
         return "://" not in self.checkpoint_dir
 
     def selects(self, topic: str) -> bool:
-        """Returns whether a Kafka topic is one of the event topics."""
+        """Returns whether a Kafka topic is one of the event topics. `<domain>.services` is one without any setting."""
+        return topic == self.own_topics.services or (topic != self.own_topics.history and self.matches(topic))
+
+    def matches(self, topic: str) -> bool:
+        """Returns whether `topics` or `topic_pattern` covers a Kafka topic, other than an internal one."""
         if topic in self.own_topics.own() or topic.startswith("__"):
             return False
         if self.topic_pattern is None:

@@ -155,7 +155,9 @@ class _Checks:
         # Whether a missing event topic stops the job depends on the checkpoint, so that check decides.
         for name in sorted(self._events - self._allowed.keys()):
             self._add("topics", "warning", f"Topic does not exist: {name}. {did_you_mean(name, present)}".rstrip())
-        if not self._events:
+        for name, problem in admin.reserved.items():
+            self._add("topics", "warning", f"The job will leave out {name}: {problem}")
+        if not self._events - {settings.own_topics.services}:
             self._add("topics", "warning", f"No topic matches the pattern {settings.topic_pattern} yet")
         if not self._has_failed("topics"):
             state = f"The job will create {len(missing)} internal topics" if missing else "The internal topics exist"

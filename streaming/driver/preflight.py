@@ -19,6 +19,7 @@ from totalorder.jobs.topics.own_topics import (
     replaceable,
     unsupported_type,
 )
+from totalorder.kafka.service_topics import layout_problem
 from totalorder.sequencer.wire.damage import RESTORED, repair_command
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.streaming.checkpoint.directory import CheckpointFacts
@@ -57,7 +58,11 @@ class Facts:
 def check(settings: Settings, facts: Facts) -> None:
     """Raises PreflightFailed with every problem that the facts show."""
     record = facts.checkpoint.record
-    problems = [*_event_topics(settings, facts), *own_problems(settings, facts.topics)]
+    problems = [
+        *_event_topics(settings, facts),
+        *_reserved_names(settings, facts),
+        *own_problems(settings, facts.topics),
+    ]
     problems += _first_start(settings, facts) if record is None else _later_start(settings, facts, record)
     refuse(problems)
 
@@ -100,6 +105,7 @@ def validate_selected(settings: Settings, facts: Facts) -> tuple[tuple[str, ...]
         name: [] if record is None else list(validate_new(name, facts.topics[name]))
         for name in selected(settings, facts)
         if facts.topics[name].topic_id not in known
+        if name != settings.own_topics.services or not _unlike_services(facts.topics[name])
     }
     return tuple(name for name, found in problems.items() if not found), {
         name: found for name, found in problems.items() if found
@@ -140,6 +146,35 @@ def _event_topics(settings: Settings, facts: Facts) -> Iterator[str]:
         if name not in facts.topics and name not in recorded:
             meant = did_you_mean(name, facts.there)
             yield f"Topic does not exist: {name}. {meant}Create it, or remove it from the topics setting"
+
+
+def _reserved_names(settings: Settings, facts: Facts) -> Iterator[str]:
+    """Checks for an application's event topic with the name of a topic of services.
+
+    A checkpoint that has `<domain>.history` keeps reading it. `<domain>.services` would change its meaning instead,
+    because patterns skip it and `topic_by` does not apply to it.
+    """
+    names, record = settings.own_topics, facts.checkpoint.record
+    read = record.topic_ids if record is not None else {}
+    move = "move them to a topic with another name, and delete this one once its subscribers have read it"
+    if names.history in settings.topics and names.history not in read:
+        yield f"Reserved topic name: {names.history} cannot be an event topic. Give the topic another name"
+
+    found = facts.topics.get(names.services)
+    if names.services in settings.topics:
+        yield (
+            f"Reserved topic name: {names.services} belongs to the domain's services. Remove it from the topics "
+            f"setting. If it has an application's events, {move}"
+        )
+    elif found and found.topic_id == read.get(names.services) and (problem := _unlike_services(found)):
+        yield (
+            f"Reserved topic name: {names.services} belongs to the domain's services, but it has {problem}. If "
+            f"services created it, undo that change. If it has an application's events, {move}"
+        )
+
+
+def _unlike_services(topic: TopicFacts) -> str | None:
+    return layout_problem(len(topic.latest), topic.configs)
 
 
 def _first_start(settings: Settings, facts: Facts) -> Iterator[str]:
@@ -218,7 +253,7 @@ def _recorded_topics(settings: Settings, facts: Facts, record: DomainRecord) -> 
                 f"Topic was deleted and recreated: {name} has id {found.topic_id}, but the checkpoint has {topic_id}. "
                 f"The saved offsets now refer to other records, so {remedy}"
             )
-        elif name not in own and not settings.selects(name):
+        elif name not in own and not (settings.selects(name) or settings.matches(name)):
             yield (
                 f"Topic was removed from the settings: the domain still reads {name}. Add it back, and run "
                 f"`totalorder topics retire {name}` while the job is running before you remove it"

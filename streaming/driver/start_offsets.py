@@ -22,7 +22,8 @@ _NAMED = 10
 
 def first_topics(settings: Settings, found: Mapping[str, TopicFacts]) -> tuple[EventTopic, ...]:
     """Returns the event topics of a new domain. Raises PreflightFailed if Kafka does not have the requested start."""
-    topics = {name: found[name] for name in sorted(found) if settings.selects(name)}
+    services = settings.own_topics.services
+    topics = {name: found[name] for name in sorted(found) if settings.selects(name) and name != services}
     start = parse_starting_offsets(settings.starting_offsets)
 
     offsets: Offsets
@@ -36,6 +37,10 @@ def first_topics(settings: Settings, found: Mapping[str, TopicFacts]) -> tuple[E
     else:
         refuse(list(_problems(topics, start)))
         offsets = start
+
+    if services in found:  # The setting is for the application's events. Replicas need all records of this topic.
+        topics[services] = found[services]
+        offsets = {**offsets, (services, 0): EARLIEST}
     return tuple(_starting_at(name, topic, offsets) for name, topic in topics.items())
 
 

@@ -48,6 +48,7 @@ class SliceFeed:
         self._metadata = metadata
         self.topic = DomainTopics(domain=settings.domain).slices
         self._own_topics = DomainTopics(domain=settings.domain).own()
+        self._services = DomainTopics(domain=settings.domain).services
         self._topic_id: str | None = None
         connection = settings.bootstrap_servers, settings.kafka, self.topic
         timeout_s = settings.broker_timeout_s
@@ -63,7 +64,9 @@ class SliceFeed:
             on_failure=self.writer.stop,  # Heartbeats would keep a standby from taking over until the job has exited.
         )
         selection = Selection(frozenset(settings.topics), settings.topic_pattern, self._own_topics)
-        self._discovery = TopicDiscovery(settings.bootstrap_servers, settings.kafka, selection, self._sampler.expect)
+        self._discovery = TopicDiscovery(
+            settings.bootstrap_servers, settings.kafka, selection, self._services, self._sampler.expect
+        )
         self._layout: Layout | None = None
         self._queue: SliceQueue | None = None
         self._queued: tuple[object, ...] = ()
@@ -120,6 +123,7 @@ class SliceFeed:
             (source.topic, source.partition): begin
             for source, begin in zip(layout.sources, begins.tolist(), strict=True)
             if before is not None and source not in before.index_of and source.topic not in covered
+            if source.topic != self._services  # Its records have no effects before they are ordered.
         }
         if not new:
             return []

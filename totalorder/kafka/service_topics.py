@@ -4,16 +4,17 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from kafka import KafkaAdminClient
-from kafka.admin import ConfigResource, ConfigResourceType
 from kafka.errors import TopicAuthorizationFailedError
 
 from totalorder.errors import BrokerUnavailable, SequencerUnavailable, SettingsError
 from totalorder.kafka.errors import ABSENT_CODES, raise_for_code
 from totalorder.kafka.kafka_python import clients, replication
+from totalorder.kafka.kafka_python.admin import topic_configs
 from totalorder.kafka.kafka_python.topic_creation import APPEND_TIME, TIMESTAMP_TYPE, NewTopic, try_create
 from totalorder.sequencer.wire.names import DomainTopics
 
 _POLICY, _SIZE = "cleanup.policy", "max.message.bytes"
+_REQUIRED = {_POLICY: "delete", TIMESTAMP_TYPE: APPEND_TIME}
 _LIKE_STAMPS = {"retention.ms": str(14 * 86_400_000), _SIZE: str(8 << 20)}
 """The configs that are copied from the stamps topic, with the job's defaults for a user who may not read them."""
 
@@ -48,6 +49,26 @@ def create_service_topics(domain: str, bootstrap_servers: str, kafka: Mapping[st
         raise BrokerUnavailable(f"Topic {unlisted[0]} was created, but {bootstrap_servers} does not list it yet")
 
 
+def layout_problem(partitions: int, configs: Mapping[str, str]) -> str | None:
+    """Returns how a topic differs from those that `create_service_topics` makes. A config that is not listed passes."""
+    return next((problem for problem, _ in _problems("", partitions, configs, _REQUIRED)), None)
+
+
+def admission_problem(admin: KafkaAdminClient, name: str) -> str | None:
+    """Returns why a job with this client's permissions must not admit `<domain>.services`, which exists.
+
+    Any worker may create the topic, so a problem with it must not stop the job. Call it within `clients.kafka_errors`.
+    """
+    (topic,) = admin.describe_topics([name])
+    allowed = topic.get("authorized_operations")
+    if allowed and not {"READ", "DESCRIBE_CONFIGS"}.issubset(allowed):
+        return "the job lacks Read or DescribeConfigs on it. `totalorder check --acls` prints the ACLs"
+    if topic["error_code"]:  # It is being created or deleted.
+        return None
+    problem = layout_problem(len(topic["partitions"]), _configs(admin, name))
+    return problem and f"its name is reserved for the domain's services, but it has {problem}"
+
+
 def _describe(admin: KafkaAdminClient, topics: Sequence[str]) -> dict[str, _Partitions]:
     """Returns the partitions of the topics that exist."""
     found = {}
@@ -65,26 +86,29 @@ def _describe(admin: KafkaAdminClient, topics: Sequence[str]) -> dict[str, _Part
 
 def _configs(admin: KafkaAdminClient, topic: str) -> dict[str, str]:
     """Returns a topic's configs. There are none if this user may not describe them."""
-    found = admin.describe_configs([ConfigResource(ConfigResourceType.TOPIC, topic)], config_filter="all")
-    return {key: entry["value"] for key, entry in found["topic"][topic].items()}
+    return topic_configs(admin, [topic])[topic]
 
 
 def _check(admin: KafkaAdminClient, names: DomainTopics, found: Mapping[str, _Partitions]) -> None:
     for name, partitions in found.items():
-        for problem, remedy in _problems(names, name, len(partitions), _configs(admin, name)):
+        # The history works with any timestamp type. But on its own, one with another type is an application's topic.
+        is_known = name == names.history and names.services in found
+        required = {_POLICY: _REQUIRED[_POLICY]} if is_known else _REQUIRED
+        for problem, remedy in _problems(name, len(partitions), _configs(admin, name), required):
             raise SettingsError(
                 f"Unsuitable topic for services: {name} has {problem}",
                 remedy=f"If it holds an application's own records, move them to another topic. {remedy}",
             )
 
 
-def _problems(names: DomainTopics, name: str, partitions: int, configs: Mapping[str, str]) -> Iterator[tuple[str, str]]:
+def _problems(
+    name: str, partitions: int, configs: Mapping[str, str], required: Mapping[str, str]
+) -> Iterator[tuple[str, str]]:
     """Yields each unsuitable property of an existing topic, with its remedy."""
     if partitions != 1:
         remedy = f"Delete it, so that it is created again: `kafka-topics.sh --delete --topic {name}`"
         yield f"{partitions} partitions instead of one", remedy
 
-    required = {_POLICY: "delete"} | ({TIMESTAMP_TYPE: APPEND_TIME} if name == names.services else {})
     for key, value in required.items():
         if configs.get(key, value) != value:
             yield f"{key}={configs[key]}", f"Run `kafka-configs.sh --alter --topic {name} --add-config {key}={value}`"
@@ -100,7 +124,7 @@ def _create(admin: KafkaAdminClient, names: DomainTopics, missing: Sequence[str]
 
     replicas = min(len(partition["replica_nodes"]) for partition in partitions)
     stamps = _configs(admin, names.stamps)
-    configs = {_POLICY: "delete", TIMESTAMP_TYPE: APPEND_TIME, "retention.bytes": "-1"}
+    configs = _REQUIRED | {"retention.bytes": "-1"}
     configs |= {key: stamps.get(key, default) for key, default in _LIKE_STAMPS.items()}
     topics = [NewTopic(name=name, partitions=1, configs=configs, optional=((_SIZE,),)) for name in missing]
     creations = try_create(admin, [replication.durable(topic, replicas, replicas) for topic in topics])

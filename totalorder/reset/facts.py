@@ -96,7 +96,7 @@ def read_subscription(logs: DomainLogs) -> Subscription:
         saved=saved,
         reserved_g=reserved_g,
         lease_s=grants[-1].lease_s if grants else None,
-        sets=_sets_of(saved.position, links),
+        sets=_sets_of(saved.position, links, logs.options.domain),
         listed=[TopicFilter(topics) for topics in sorted({grant.topics for grant in grants})],
     )
 
@@ -125,10 +125,10 @@ def _check_kind(logs: DomainLogs, saved: SavedPosition) -> None:
         )
 
 
-def _sets_of(position: AcknowledgedProgress, links: Sequence[Link]) -> dict[int, TopicFilter]:
+def _sets_of(position: AcknowledgedProgress, links: Sequence[Link], domain: str) -> dict[int, TopicFilter]:
     """Return the sets as the delivery machine would chain them. A grant that keeps the set adds none."""
     pattern = None if position.pattern_g is None else position.patterns[position.pattern_g]
-    sets = {0: _filter_of(tuple(position.topics.values()), pattern)}
+    sets = {0: _filter_of(tuple(position.topics.values()), pattern, domain)}
     known_g = position.pending[-1].g if position.pending else position.switched_g
 
     for link in (*position.pending, *(link for link in links if link.g > known_g)):
@@ -137,14 +137,14 @@ def _sets_of(position: AcknowledgedProgress, links: Sequence[Link]) -> dict[int,
         topics = link.topics if isinstance(link, Grant) else ()
         is_saved = link.g <= known_g or not topics
         pattern = position.patterns.get(link.g) if is_saved else if_all_match(pattern, topics)
-        former, chosen = sets[max(sets)], _filter_of(topics, pattern)
+        former, chosen = sets[max(sets)], _filter_of(topics, pattern, domain)
         if (chosen.topics, chosen.pattern) != (former.topics, former.pattern):
             sets[link.g] = chosen
     return sets
 
 
-def _filter_of(topics: tuple[str, ...], pattern: str | None) -> TopicFilter:
-    return TopicFilter(topics) if pattern is None else TopicFilter(pattern=pattern)
+def _filter_of(topics: tuple[str, ...], pattern: str | None, domain: str) -> TopicFilter:
+    return TopicFilter(topics) if pattern is None else TopicFilter(pattern=pattern, domain=domain)
 
 
 def read_finished(logs: DomainLogs, subscription: Subscription, *, is_stamped: bool) -> Finished:

@@ -61,7 +61,7 @@ class SourceOptions:
     @property
     def choice(self) -> TopicFilter:
         """The chosen topics."""
-        return checked_choice("The source", self.topics, self.pattern)
+        return checked_choice("The source", self.topics, self.pattern, self.domain)
 
     def reader(self, **arguments: Any) -> Reader[Any]:
         """Opens a Reader of the chosen topics."""

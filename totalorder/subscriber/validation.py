@@ -138,7 +138,7 @@ def checked_topics(topics: Iterable[str], argument: str = "topics") -> tuple[str
     return tuple(sorted(given))
 
 
-def checked_choice(who: str, topics: Iterable[str] | None, pattern: str | None) -> TopicFilter:
+def checked_choice(who: str, topics: Iterable[str] | None, pattern: str | None, domain: str) -> TopicFilter:
     """Return the filter for `topics` or `pattern`. Raises SettingsError unless exactly one is given."""
     if (topics is None) == (pattern is None):
         given = "neither was" if topics is None else "both were"
@@ -150,7 +150,7 @@ def checked_choice(who: str, topics: Iterable[str] | None, pattern: str | None) 
     if not isinstance(pattern, str):
         raise SettingsError(f"pattern = {pattern!r} is not a regular expression", remedy="Pass a string")
     try:
-        return TopicFilter(pattern=pattern)
+        return TopicFilter(pattern=pattern, domain=domain)
     except re.error as error:
         raise SettingsError(f"pattern = {pattern!r} is not a regular expression: {error}") from None
 

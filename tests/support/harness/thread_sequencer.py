@@ -9,7 +9,7 @@ import time
 import zlib
 from collections import defaultdict, deque
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager, suppress
 from types import TracebackType
 from typing import Any, Self
 
@@ -17,6 +17,8 @@ import numpy as np
 from kafka import TopicPartition
 from waiting import wait_until
 
+from totalorder.errors import Error
+from totalorder.kafka.connection.metadata import MetadataClient
 from totalorder.kafka.kafka_python import clients as kafka_clients
 from totalorder.kafka.transport import Record
 from totalorder.sequencer.batch import Batch, Row
@@ -47,6 +49,9 @@ class ThreadSequencer:
         self._next: dict[TopicPartition, int] = {}
         self._read: list[str] = []
         """The event topics that are to be read."""
+        self._services: list[str] = []
+        """`<domain>.services`, once it is read."""
+        self._services_due_s = 0.0
         self._asked, self._reading = threading.Event(), threading.Event()
         self._stop = threading.Event()
         self.stamping = threading.Event()
@@ -143,7 +148,8 @@ class ThreadSequencer:
 
     def _run(self) -> None:
         state = initial_state(self.config)
-        with kafka_clients.producer(self.servers) as producer:
+        self._metadata = MetadataClient(self.servers, {}, timeout_s=1.0)
+        with closing(self._metadata), kafka_clients.producer(self.servers) as producer:
             while not self._stop.is_set():
                 with kafka_clients.consumer(self.servers, fetch_max_wait_ms=20) as consumer:
                     self._asked.clear()
@@ -152,7 +158,8 @@ class ThreadSequencer:
                     state = self._sequence(state, consumer, producer)
 
     def _assign(self, consumer: Any) -> None:
-        topics = {topic: len(consumer.partitions_for_topic(topic)) for topic in [self.names.control, *self._read]}
+        read = [self.names.control, *self._read, *self._services]
+        topics = {topic: len(consumer.partitions_for_topic(topic)) for topic in read}
         self._layout = Layout(
             topics=tuple((KafkaTopic(topic, self._ids[topic]), count) for topic, count in topics.items()),
             topic_order=self.topic_order,
@@ -185,7 +192,20 @@ class ThreadSequencer:
             self._sample(producer)
             if self.stamping.is_set() and (rows := self._rows()):
                 state = self._stamp(state, rows, producer)
+            if not self._asked.is_set() and self._finds_services():
+                break
         return state
+
+    def _finds_services(self) -> bool:
+        """Like the job, admit `<domain>.services` when it appears."""
+        name = self.names.services
+        if self._services or name in self.event_topics or time.monotonic() < self._services_due_s:
+            return False
+        self._services_due_s = time.monotonic() + 0.2
+        with suppress(Error):
+            if found := self._metadata.describe([name]).topics.get(name):
+                self._ids[name], self._services = found.topic_id, [name]
+        return bool(self._services)
 
     def _sample(self, producer: Any) -> None:
         """Append to the slice log, once the previous records have been read back."""
@@ -259,7 +279,7 @@ class ThreadSequencer:
             record.partition,
             record.offset,
             record.timestamp,
-            "" if control else topic_of(seen, self.config.topic_by) or "",
+            "" if control else topic_of(seen, self.config.topic_by, self.names.services) or "",
             0 if value is None else zlib.crc32(value),
             (value or b"") if control else None,
             topic_id="" if control else self._ids[record.topic],

@@ -24,6 +24,7 @@ _ADDITIONS = {
     "live-subscriber": ", in addition to a subscriber's",
     "group-subscriber": ", which has group_id (--group), in addition to a subscriber's",
     "export": " on the ordered topic's cluster, in addition to a live subscriber's",
+    "worker": " of a service, in addition to a live subscriber's",
     "service": ", whose export= names an export of this domain. A subscriber of this domain has them already",
 }
 
@@ -62,13 +63,14 @@ def run(
     from totalorder.config import load_settings
 
     settings = load_settings(config, given, command="check")
-    from totalorder.jobs.topics.permissions import READ, WRITE, Acl, GroupAcl, export_acls
+    from totalorder.jobs.topics.permissions import READ, WRITE, Acl, GroupAcl, export_acls, service_acls
     from totalorder.streaming.driver.diagnosis import diagnose
     from totalorder.streaming.recover import _store
 
     found = diagnose(settings, partial(_store, settings, check=True))
     found.acls["group-subscriber"] = [GroupAcl((READ,), tuple(groups or ["GROUP"]))]
     found.acls["export"] = [acl for name in exports or ["ORDERED_TOPIC"] for acl in export_acls(name)]
+    found.acls["worker"] = service_acls(settings.own_topics)
     found.acls["service"] = [Acl((READ, WRITE), (settings.own_topics.positions,))]
     if as_json:
         print(json_line(_as_json(found)))

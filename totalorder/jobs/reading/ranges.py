@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from totalorder.sequencer.wire.arrays import Ints
+from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.stamps import Source
 
 
@@ -94,3 +95,8 @@ class ReadPlan:
     """Reading fails if none of the remaining records arrive for this many seconds."""
     by_slice: bool = False
     """The ordering rule, as in `Batch`."""
+
+    @property
+    def services(self) -> str:
+        """The name of `<domain>.services`, to which `topic_by` does not apply."""
+        return DomainTopics(domain=self.control.removesuffix(".control")).services

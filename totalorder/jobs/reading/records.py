@@ -58,6 +58,13 @@ def events_of(block: RecordBlock, topic_by: str, names: Names) -> Records:
     return Records(block.offsets, block.timestamps, block.crcs, topic, {})
 
 
+def events_named(block: RecordBlock, topic: str, names: Names) -> Records:
+    """Like `events_of`, for events that all have this pub/sub topic."""
+    return Records(
+        block.offsets, block.timestamps, block.crcs, np.full(len(block), names[topic.encode()], np.int64), {}
+    )
+
+
 def controls_of(block: RecordBlock) -> Records:
     """Returns the columns of control records, with enough of each value to show that it is too long."""
     values = {row: (value or b"")[: MAX_CONTROL_BYTES + 1] for row, value in enumerate(block.values())}

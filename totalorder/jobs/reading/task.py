@@ -10,7 +10,7 @@ from totalorder.jobs.reading import pool
 from totalorder.jobs.reading.chunk import COLUMNS, MAX_EVENTS, Chunk, Ints
 from totalorder.jobs.reading.ranges import Range, ReadPlan, SliceEnds
 from totalorder.jobs.reading.reader import OnDamage, RangeReader
-from totalorder.jobs.reading.records import NONE, Names, Records, controls_of, events_of
+from totalorder.jobs.reading.records import NONE, Names, Records, controls_of, events_named, events_of
 from totalorder.sequencer.order import pi_order
 
 MAX_CHUNK_BYTES = 8_000_000
@@ -55,10 +55,16 @@ def in_total_order(chunk: Chunk) -> Chunk:
 def _pieces(plan: ReadPlan, names: Names, reader: RangeReader, on_damage: OnDamage | None = None) -> Iterator[_Piece]:
     """Yields the records in pieces that fit in a chunk. Each control record is a separate piece."""
     for at, block in reader.read(plan, on_damage=on_damage):
-        is_control = plan.ranges[at].topic == plan.control
+        topic = plan.ranges[at].topic
+        is_control = topic == plan.control
         step = 1 if is_control else MAX_EVENTS
         for part in (block[begin : begin + step] for begin in range(0, len(block), step)):
-            yield _Piece(at, controls_of(part) if is_control else events_of(part, plan.topic_by, names))
+            if is_control:
+                yield _Piece(at, controls_of(part))
+            elif plan.topic_by != "topic" and topic == plan.services:
+                yield _Piece(at, events_named(part, topic, names))
+            else:
+                yield _Piece(at, events_of(part, plan.topic_by, names))
 
 
 def _batched(pieces: Iterator[_Piece]) -> Iterator[list[_Piece]]:

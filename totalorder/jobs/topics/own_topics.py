@@ -13,6 +13,7 @@ from totalorder.kafka.kafka_python.topic_creation import (
     TIMESTAMP_TYPE,
     NewTopic as NewTopic,
 )
+from totalorder.kafka.service_topics import layout_problem
 from totalorder.sequencer.wire.limits import MAX_CONTROL_BYTES
 from totalorder.sequencer.wire.names import DomainTopics
 
@@ -237,6 +238,14 @@ def membership_topic(names: DomainTopics) -> str:
 def is_member(names: DomainTopics, partitions: Mapping[str, int], configs: Mapping[str, Mapping[str, str]]) -> bool:
     """Returns whether the domain has a membership topic, with one partition that keeps every record."""
     return _has_layout(membership_topic(names), _KEEPS_ALL, partitions, configs)
+
+
+def service_topics(
+    names: DomainTopics, partitions: Mapping[str, int], configs: Mapping[str, Mapping[str, str]]
+) -> set[str]:
+    """Returns those of `<domain>.services` and `<domain>.history` that have the layout that services give them."""
+    present = partitions.keys() & {names.services, names.history}
+    return {name for name in present if layout_problem(partitions[name], configs.get(name, {})) is None}
 
 
 def _has_layout(

@@ -6,6 +6,7 @@ from collections.abc import Collection, Iterator, Mapping
 from typing import Any, NamedTuple
 
 from totalorder.config import Settings
+from totalorder.sequencer.wire.names import DomainTopics
 
 READ, WRITE, DELETE, CREATE, DESCRIBE_CONFIGS = "Read", "Write", "Delete", "Create", "DescribeConfigs"
 
@@ -57,7 +58,11 @@ class GroupAcl(Acl):
 
 def acls(settings: Settings, events: Collection[str], missing: Collection[str] = ()) -> dict[str, list[Acl]]:
     """Returns the ACLs of each role. `events` are the event topics, and `missing` the own topics to be created."""
-    own, read = settings.own_topics, tuple(sorted(events))
+    own = settings.own_topics
+    # The first service creates its topic later, and a job that may not describe it would never notice.
+    read = tuple(sorted({*events, own.services}))
+    # With keys or headers, a subscriber reads every Kafka topic of the domain.
+    subscribed = tuple(name for name in read if name != own.services or settings.topic_by != "topic")
     roles = {
         "sequencer": [
             Acl((READ, DESCRIBE_CONFIGS), read),
@@ -69,7 +74,7 @@ def acls(settings: Settings, events: Collection[str], missing: Collection[str] =
         "sampler": [Acl(("Describe",), (*read, own.control)), Acl((READ, WRITE), (own.slices,))],
         "subscriber": [
             # Without DescribeConfigs, a subscriber cannot distinguish compaction from other gaps in a log.
-            Acl((READ, DESCRIBE_CONFIGS), read),
+            Acl((READ, DESCRIBE_CONFIGS), subscribed),
             Acl((READ,), (own.stamps, own.grants, own.positions, own.cuts)),
             Acl((WRITE,), (own.control, own.positions, own.receipts)),
         ],
@@ -78,6 +83,11 @@ def acls(settings: Settings, events: Collection[str], missing: Collection[str] =
         "lineage": [Acl((READ,), (*read, own.stamps, own.grants, own.cuts, own.receipts))],
     }
     return {role: [acl for acl in found if acl.topics] for role, found in roles.items()}
+
+
+def service_acls(names: DomainTopics) -> list[Acl]:
+    """Returns what a service's worker needs, in addition to a live subscriber's ACLs. Only the first needs Create."""
+    return [Acl((CREATE, READ, WRITE), (names.services, names.history))]
 
 
 def export_acls(target: str) -> list[Acl]:

@@ -15,6 +15,7 @@ from totalorder.kafka.connection.protocol import Address
 from totalorder.kafka.errors import is_unknown_topic, raise_for_code
 from totalorder.kafka.kafka_python import admin as requests, clients as kafka_clients, topic_creation
 from totalorder.kafka.kafka_python.topic_creation import BAD_CONFIG, BAD_REPLICAS, FORBIDDEN, Creation, NewTopic
+from totalorder.kafka.service_topics import admission_problem
 from totalorder.text import few
 from totalorder.wait_notice import when_long
 
@@ -51,6 +52,8 @@ class TopicAdmin:
         """
         self._settings, self._reads_configs = settings, reads_configs
         self._left_out: set[str] = set()
+        self.reserved: dict[str, str] = {}
+        """Why the last call of `selected_ids` left out `<domain>.services` or an application's `<domain>.history`."""
         self._timeout_ms = int(settings.broker_timeout_s * 1000)
         with when_long(lambda: _log_waiting(settings)):
             self._admin = kafka_clients.admin(
@@ -71,27 +74,51 @@ class TopicAdmin:
     def selected_ids(self) -> dict[str, str]:
         """Kafka's ids of the event topics that the settings select and that exist."""
         present = self.names()
-        selected = {name for name in present if self._settings.selects(name)}
-        if self._settings.topic_pattern:
+        settings, services = self._settings, self._settings.own_topics.services
+        selected = {name for name in present if settings.selects(name)} - {services}
+        if settings.topic_pattern:
             selected -= self._of_domains(present, selected)
+
+        problems = self._reserved_problems(present)
+        for name, problem in problems.items() - self.reserved.items():
+            structlog.get_logger().warning("topics left out", topics=[name], reason=problem)
+        self.reserved = problems
+        if services in present and services not in problems:
+            selected.add(services)
         return self.ids(selected)
+
+    def _reserved_problems(self, present: Collection[str]) -> dict[str, str]:
+        """Returns why the job does not admit a topic that has the name of one of the two topics of services."""
+        names, problems = self._settings.own_topics, {}
+        if names.services in present and (problem := self._call(admission_problem, self._admin, names.services)):
+            problems[names.services] = problem
+        if names.history in present and names.services not in present and self._settings.matches(names.history):
+            problems[names.history] = (
+                "its name is reserved for the domain's services. The job reads it only if the checkpoint has it already"
+            )
+        return problems
 
     def _of_domains(self, present: Collection[str], selected: set[str]) -> set[str]:
         """Returns the selected topics that belong to some domain, and logs each of them once."""
         candidates = {
             names: matched
             for names in {self._settings.own_topics, *own_topics.possible_domains(present)}
-            if (matched := selected & {*names.own(), own_topics.membership_topic(names)})
+            if (matched := selected & {*names.own(), own_topics.membership_topic(names), names.services, names.history})
         }
         telling = {
-            name for names in candidates for name in (names.control, names.grants, own_topics.membership_topic(names))
+            name
+            for names in candidates
+            for name in (names.control, names.grants, own_topics.membership_topic(names), names.services, names.history)
         }
         described = self._described(telling.intersection(present))
         partitions = {name: len(topic["partitions"]) for name, topic in described.items()}
         configs, found = self._configs(list(described)), set[str]()
         for names, matched in candidates.items():
             if names == self._settings.own_topics or own_topics.is_domain(names, partitions, configs):
-                internal = matched if own_topics.is_member(names, partitions, configs) else matched & names.own()
+                of_services = own_topics.service_topics(names, partitions, configs)
+                internal = matched & (names.own() | of_services)
+                if own_topics.is_member(names, partitions, configs):
+                    internal |= matched & {own_topics.membership_topic(names)}
                 found |= internal
                 if new := sorted(internal - self._left_out):
                     reason = f"they are internal topics of the domain {names.domain}"
@@ -227,7 +254,7 @@ class TopicAdmin:
     def _cluster_size(self) -> int:
         """Counts the brokers. One that is down may not be listed, so the replicas of the domain's topics count too."""
         own = self._settings.own_topics.own()
-        topics = self._metadata(name for name in self.names() if name in own or self._settings.selects(name))
+        topics = self._metadata(name for name in self.names() if name in own or self._settings.matches(name))
         return max([len(self.brokers()), *map(_replicas, topics)])
 
     def grow(self, name: str, partitions: int, *, check: bool) -> None:

@@ -1,6 +1,7 @@
 """Finds where the Kafka topics of a subscriber end, and how far a domain has stamped them."""
 
 import math
+import re
 import time
 from collections.abc import Mapping
 
@@ -26,6 +27,7 @@ class DomainEnds:
         self._list = DomainTopicList(domain, bootstrap_servers, kafka, _TIMEOUT_S)
         self._client = EndsClient(bootstrap_servers, kafka, timeout_s=_TIMEOUT_S)
         self._reader, self._own = LogReader.of(self._list), frozenset(DomainTopics(domain=domain).own())
+        self._services, self._history = DomainTopics(domain=domain).services, DomainTopics(domain=domain).history
         self._selected: tuple[object, float, Selection] = None, 0.0, Selection(frozenset())
         """The arguments of the last `ends`, until when their selection is valid, and that selection."""
 
@@ -48,9 +50,19 @@ class DomainEnds:
             topic_by, names = topic_by or listed.topic_by or "", listed.names - self._own
             if topic_by in ("topic", ""):
                 names = frozenset(filter(is_topic_name, topics if topic_by else topics | names))
-            selection = Selection(names | also, pattern if topic_by in ("topic", "") else None, self._own)
+            names |= topics & {self._services}  # It is its own pub/sub topic, and the job may be about to admit it.
+            others = self._skipped_by(pattern)
+            selection = Selection(names | also, pattern if topic_by in ("topic", "") else None, others)
             self._selected = given, math.inf if topic_by == "topic" else time.monotonic() + _RELIST_S, selection
         return self._client.current_ends(self._selected[2])
+
+    def _skipped_by(self, pattern: str | None) -> frozenset[str]:
+        """Returns the topics that a pattern skips. An older domain may read an application's `<domain>.history`."""
+        skipped = self._own | {self._services}
+        if pattern is None or not re.fullmatch(pattern, self._history):
+            return skipped
+        listed = self._list.look_up(None)
+        return skipped if listed is not None and self._history in listed.names else skipped | {self._history}
 
     def _listed(self) -> TopicList:
         if (listed := self._list.look_up(None)) is None:

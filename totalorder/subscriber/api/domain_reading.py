@@ -32,7 +32,7 @@ class DomainReadingSource(DomainSource, ReadingSource):
         super().__init__(options)
         check_start(options.start, "earliest", "now")
         check_until(options.until)
-        self._choice = checked_choice("a Reader", options.topics, options.pattern)
+        self._choice = checked_choice("a Reader", options.topics, options.pattern, options.domain)
 
         self.transport = self._connect()
         self._delivery = self.session = ReaderSession(self.transport, options, self._choice)

@@ -99,7 +99,7 @@ class DeliveryMachine:
 
         self._life = life = Lifecycle()
         self._cursor = cursor = OrderCursor()
-        self._sets = sets = TopicSets(contradicts)
+        self._sets = sets = TopicSets(contradicts, domain)
         self._stamps = stamps = Stamps(domain, sets, effects, max_waiting=max_waiting)
         stamps.after_gap = after_gap or {}
         self._events = events = SubscriptionBuffers(

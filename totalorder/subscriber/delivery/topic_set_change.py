@@ -13,19 +13,21 @@ class PatternScope:
     """From after g `after_g` to the next set change, every topic that matches `pattern` belongs to the set (ADR 24).
 
     That holds only if the scope `is_open`. With m = 2 it is not: no order exists for a topic before its grant.
+    No pattern matches `services`, which is `<domain>.services`.
     """
 
-    def __init__(self, pattern: str, after_g: int, *, is_open: bool) -> None:
+    def __init__(self, pattern: str, after_g: int, *, is_open: bool, services: str) -> None:
         self.pattern = pattern
         self.after_g = after_g
         self.is_open = is_open
         self.early: frozenset[int] = frozenset()
         """The ids of the topics that have joined the set through their stamps, although its grant lacks them."""
         self._match = re.compile(pattern).fullmatch
+        self._services = services
 
     def admits(self, name: str) -> bool:
         """Return whether this topic belongs to the set, with or without a grant."""
-        return self.is_open and self._match(name) is not None
+        return self.is_open and name != self._services and self._match(name) is not None
 
 
 def is_open(scope: PatternScope | None) -> bool:

@@ -11,7 +11,7 @@ import numpy.typing as npt
 
 from totalorder.errors import Contradiction, EventsLost
 from totalorder.sequencer.wire.control import Link
-from totalorder.sequencer.wire.names import is_split
+from totalorder.sequencer.wire.names import DomainTopics, is_split
 from totalorder.sequencer.wire.position import AcknowledgedProgress, partitions_of
 from totalorder.sequencer.wire.stamps import StampedBatch
 from totalorder.subscriber.delivery.rows import are_next
@@ -41,8 +41,9 @@ class TopicSets:
     `contradicts` builds the error for inconsistent input.
     """
 
-    def __init__(self, contradicts: Callable[[str], Contradiction]) -> None:
+    def __init__(self, contradicts: Callable[[str], Contradiction], domain: str) -> None:
         self._contradicts = contradicts
+        self._services = DomainTopics(domain=domain).services
         self.generation = 0
         """The generation of the last known change, or 0 before the first."""
         self.chain_g = 0
@@ -87,7 +88,9 @@ class TopicSets:
             self.scope = self._scope(position.patterns[after_g], after_g)
 
     def _scope(self, pattern: str | None, after_g: int) -> PatternScope | None:
-        return None if pattern is None else PatternScope(pattern, after_g, is_open=self.min_subscriptions == 1)
+        if pattern is None:
+            return None
+        return PatternScope(pattern, after_g, is_open=self.min_subscriptions == 1, services=self._services)
 
     # --- changes ------------------------------------------------------------------------------------------------------
 

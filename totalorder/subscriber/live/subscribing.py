@@ -143,7 +143,9 @@ class LiveSubscription(LiveSession[Session]):
             return
         if self._topics is not None:
             self._live_feed.restart()
-        choice = TopicFilter(pattern=topics) if isinstance(topics, str) else TopicFilter(topics)
+        choice = (
+            TopicFilter(pattern=topics, domain=self._options.domain) if isinstance(topics, str) else TopicFilter(topics)
+        )
         self._topics = topics
         self._deliverer.positions.scope = scope_of(choice.topics, choice.pattern)
         self.machine.select(choice.topics.__contains__ if choice.pattern is None else choice.selects)

@@ -10,7 +10,7 @@ from totalorder.errors import BrokerUnavailable
 from totalorder.kafka.kafka_python.domain_topics import DomainTopicList
 from totalorder.kafka.transport import Partition, Transport
 from totalorder.sequencer.wire.control import Answer, Grant, Retired
-from totalorder.sequencer.wire.names import stamps_partition
+from totalorder.sequencer.wire.names import DomainTopics, stamps_partition
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.subscriber.delivery.waits import Wait
 
@@ -33,6 +33,7 @@ def warn_of_unseen(
 
     Without the domain's list of topics, a Kafka topic that exists and is empty causes no warning.
     """
+    topics = set(topics) - {DomainTopics(domain=domain).services}  # It exists only once the domain has a service.
     if grant.topic_by != "topic":
         for name in [name for name in sorted(topics) if not grant.clock[name]][:_MAX_SHOWN]:
             _LOG.warning(
@@ -70,7 +71,8 @@ def warn_of_unread(topics: Collection[str], listed: DomainTopicList, transport: 
     """
     if (read := listed.look_up(transport)) is None:
         return False
-    unread = sorted(set(topics) - read.names) if read.topic_by in (None, "topic") else []
+    optional = DomainTopics(domain=listed.domain).services
+    unread = sorted(set(topics) - read.names - {optional}) if read.topic_by in (None, "topic") else []
     for name in unread[:_MAX_SHOWN]:
         if transport.partitions(name):
             _LOG.warning(_UNREAD, listed.domain, name)

@@ -3,6 +3,7 @@
 import re
 from collections.abc import Mapping
 
+from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.position import partitions_of
 from totalorder.sequencer.wire.stamps_codec import topics_in
 
@@ -13,17 +14,23 @@ NO_TOPIC = "(?!)"
 
 
 class TopicFilter:
-    """A set of topic names, or a regular expression that must match the whole name."""
+    """A set of topic names, or a regular expression that must match the whole name.
 
-    def __init__(self, topics: tuple[str, ...] = (), pattern: str | None = None) -> None:
+    With a `domain`, the pattern is an application's, and does not match `<domain>.services`.
+    """
+
+    def __init__(self, topics: tuple[str, ...] = (), pattern: str | None = None, *, domain: str | None = None) -> None:
         self.topics = frozenset(topics)
         self.pattern = pattern
         self._pattern = re.compile(pattern) if pattern is not None else None
+        self._skipped = None if domain is None else DomainTopics(domain=domain).services
         self._known: dict[str, bool] = {}
 
     def selects(self, topic: str) -> bool:
         """Return whether the topic is selected."""
-        return topic in self.topics or (self._pattern is not None and self._pattern.fullmatch(topic) is not None)
+        if topic in self.topics:
+            return True
+        return self._pattern is not None and topic != self._skipped and self._pattern.fullmatch(topic) is not None
 
     def ids(self, names: Mapping[int, str]) -> set[int]:
         """Return the ids of the selected topics among `names`."""

@@ -314,7 +314,7 @@ class ReaderSession(StampedSession[ReaderMachine]):
         if not self.warns_of_unseen:
             return
         self.warns_of_unseen = False
-        for name in sorted(self.choice.topics - self.machine.seen)[:_MAX_NAMED]:
+        for name in sorted(self.choice.topics - self.machine.seen - {self._names.services})[:_MAX_NAMED]:
             _LOG.warning(
                 'no event of topic "%s" in domain %s between start and now (names match exactly; use pattern= or '
                 "--pattern for a regular expression)",

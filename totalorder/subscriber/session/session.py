@@ -568,7 +568,8 @@ class Session(StampedSession[DeliveryMachine]):
     def take_events(self, blocks: list[EventBlock], /) -> None:
         """See FetchListener."""
         if (topic_by := self._machine.topic_by) != "topic":
-            blocks = [EventBlock(at, records, topics_of(at, records, topic_by)) for at, records, _ in blocks]
+            services = self._names.services
+            blocks = [EventBlock(at, records, topics_of(at, records, topic_by, services)) for at, records, _ in blocks]
         self._apply(self._machine.events(*blocks))
 
     def take_deleted(self, source: Source, offset: int, /) -> None:

@@ -76,7 +76,7 @@ class History:
 
     def run(self):
         blocks = {at: [RecordBlock.of(part) for part in (log[:3], log[3:]) if part] for at, log in self.logs.items()}
-        return ordered_run(self.slices, blocks, lambda topic: topic != "other", {})
+        return ordered_run(self.slices, blocks, lambda topic: topic != "other", {}, "d.services")
 
     def pieces(self):
         run = self.run()

@@ -37,6 +37,7 @@ class SliceQueue:
 
     def __init__(self, domain: str, floors: Floors, on_pop: Callable[[QueuedSlice], None]) -> None:
         self._control = DomainTopics(domain=domain).control
+        self.services = DomainTopics(domain=domain).services
         self._floors = floors
         self._on_pop = on_pop
         self.slices: deque[QueuedSlice] = deque()

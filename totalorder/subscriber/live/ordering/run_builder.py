@@ -169,7 +169,7 @@ class RunBuilder:
 
     def _run_of(self, slices: list[QueuedSlice], wanted: Ranges, records: Blocks, taus: Mapping[Source, int]) -> Run:
         assert self._selection.selects is not None
-        run = ordered_run(slices, records, self._selection.selects, taus)
+        run = ordered_run(slices, records, self._selection.selects, taus, self._queue.services)
         floors = self._floors.offsets
         return run.above(self._floors.of) if any(wanted[at][0] < floors.get(at, 0) for at in records) else run
 

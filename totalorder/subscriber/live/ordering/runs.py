@@ -85,7 +85,11 @@ class Run:
 
 
 def ordered_run(
-    slices: Sequence[QueuedSlice], blocks: Blocks, selects: Callable[[str], bool], least_taus: Mapping[Source, int]
+    slices: Sequence[QueuedSlice],
+    blocks: Blocks,
+    selects: Callable[[str], bool],
+    least_taus: Mapping[Source, int],
+    services: str,
 ) -> Run:
     """Order the records of slices with one layout. `blocks` has all committed records of some of their partitions.
 
@@ -115,7 +119,7 @@ def ordered_run(
         keys[:, TAU] = np.maximum(keys[:, TAU], least[index])
         is_sorted = False
 
-    events, is_selected = _columns(records, index, list(ranges), layout.topic_by, selects)
+    events, is_selected = _columns(records, index, list(ranges), layout.topic_by, selects, services)
     if is_sorted and is_selected is None:
         return Run(events, keys)
 
@@ -124,23 +128,34 @@ def ordered_run(
     return Run(events[order], keys.take(order, axis=0))
 
 
-def unordered_run(blocks: Blocks, topic_by: str, selects: Callable[[str], bool]) -> Run:
+def unordered_run(blocks: Blocks, topic_by: str, selects: Callable[[str], bool], services: str) -> Run:
     """Return the selected events partition by partition, without keys."""
     if not (sources := [source for source in blocks if blocks[source]]):
         return Run()
     records = RecordBlock.joined([block for source in sources for block in blocks[source]])
     index = np.arange(len(sources)).repeat([sum(map(len, blocks[source])) for source in sources])
-    events, is_selected = _columns(records, index, sources, topic_by, selects)
+    events, is_selected = _columns(records, index, sources, topic_by, selects, services)
     events = events if is_selected is None else events[is_selected]
     return Run(events, unknown_keys(len(events)))
 
 
 def _columns(
-    records: RecordBlock, source: Ints, sources: list[Source], topic_by: str, selects: Callable[[str], bool]
+    records: RecordBlock,
+    source: Ints,
+    sources: list[Source],
+    topic_by: str,
+    selects: Callable[[str], bool],
+    services: str,
 ) -> tuple[EventColumns, npt.NDArray[np.bool_] | None]:
     """Return the records as events. Also return which are selected, unless topics are Kafka topics."""
-    if (topics := topics_of(sources[0], records, topic_by)) is None:
+    if (topics := topics_of(sources[0], records, topic_by, services="")) is None:
         return EventColumns(records, source, sources, source, [each.topic for each in sources]), None
+
+    # The block joins several partitions, so `topics_of` cannot recognize the records of `<domain>.services`.
+    is_services = np.array([each.topic == services for each in sources])
+    for row in np.flatnonzero(is_services[source]).tolist():
+        topics[row] = services
+
     names = [name for name in dict.fromkeys(topics) if name is not None and selects(name)]
     ids: dict[str | None, int] = {name: number for number, name in enumerate(names)}
     topic = np.array([ids.get(name, -1) for name in topics])

@@ -67,7 +67,7 @@ class Selection:
     def events_of(self, records: Blocks) -> Run:
         """Return the selected events among some records, without ordering them."""
         assert self.selects is not None
-        return unordered_run(records, self._topic_by, self.selects)
+        return unordered_run(records, self._topic_by, self.selects, self._queue.services)
 
     def apply(self, buffers: Buffers, retired: Collection[KafkaTopic]) -> None:
         """Mark the partitions that can hold a barrier or a selected event as the reader's own, and read them."""
