@@ -5,7 +5,7 @@ import json
 from live_delivery.domain import LiveSimulation
 
 from totalorder.kafka.transport import Partition
-from totalorder.subscriber.api.ordered_records import ADDED, LOST, POSITION, SEQUENCE, SITE
+from totalorder.subscriber.api.ordered_records import ADDED, LOST, POSITION, SEQUENCE, SERVICE_MARK, SITE
 
 ORDERED = Partition("a", 0)
 
@@ -31,6 +31,10 @@ class RegionSimulation(LiveSimulation):
             else:
                 self.kafka.append(at, value=b"%d" % self.kafka.ends.get(at, 0), headers=copy_headers(topic))
         return self.kafka.ends[at]
+
+    def export_tick(self, *more):
+        """Append the copy of a service's record, with further headers."""
+        self.kafka.append(ORDERED, value=b"{}", headers=copy_headers("bank-us.services", own=(SERVICE_MARK, *more)))
 
     def service(self, topics="a", *, live, **settings):
         """Return a subscriber with `export=`."""

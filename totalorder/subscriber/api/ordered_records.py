@@ -17,6 +17,8 @@ OFFSET = "totalorder.offset"
 POSITION = "totalorder.position"
 SITE = "totalorder.site"
 LOST = "totalorder.lost"
+SERVICE_MARK = ("totalorder.service", b"1")
+"""The header of a copy from a domain's `<domain>.services`. An application's topic may have such a name too."""
 PARTIAL = "partial"
 """The value of START in a topic's first record, if earlier events are missing."""
 GAP = "gap"

@@ -5,14 +5,17 @@ about an event stays that of the ordered topic's record. A marker is never part 
 batch, so no event is taken from the session and then held back.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
 from itertools import takewhile
 from typing import Any
 
 from totalorder.errors import EventsLost, SettingsError
 from totalorder.subscriber.api.domain_subscription import DomainSubscriptionSource
 from totalorder.subscriber.api.ordered_guard import OrderedGuard
-from totalorder.subscriber.api.ordered_records import is_copy, loss_of, reports_loss, with_source_topic
+from totalorder.subscriber.api.ordered_records import SERVICE_MARK, is_copy, loss_of, reports_loss, with_source_topic
+from totalorder.subscriber.api.selection import Selection
 from totalorder.subscriber.api.source import Delivered
 from totalorder.subscriber.batch import EventBatch, RowBatch, bytes_of
 from totalorder.subscriber.delivery.budget import BATCH_BYTES
@@ -24,6 +27,18 @@ from totalorder.subscriber.options import Options
 from totalorder.subscriber.reading.topic_filter import TopicFilter
 from totalorder.subscriber.refusals import check_features
 from totalorder.subscriber.standby.exported import ExportTracker, export_options
+
+_IS_SERVICE = ContextVar("totalorder_is_service", default=False)
+
+
+@contextmanager
+def receiving_service_records() -> Iterator[None]:
+    """Make a Subscriber that this thread creates in the block deliver the services' records, if it has `replica_of`."""
+    token = _IS_SERVICE.set(True)
+    try:
+        yield
+    finally:
+        _IS_SERVICE.reset(token)
 
 
 class OrderedTopicSource(DomainSubscriptionSource):
@@ -38,6 +53,16 @@ class OrderedTopicSource(DomainSubscriptionSource):
         self._order.check_start(self.transport, choice.topics)
         super()._start_session(choice)
         self._order.started()
+
+    def _use_cursor(self) -> None:
+        if self.options.replica_of is None or not _IS_SERVICE.get():
+            self.selection = self.selection or Selection(None)
+            self.selection.overrule = lambda _, headers: False if SERVICE_MARK in headers else None
+        super()._use_cursor()
+
+    def _drops_many(self) -> bool:
+        """The services' ticks continue while the application's topics are idle."""
+        return True
 
     def _new_tracker(self) -> ExportTracker:
         return ExportTracker(self.session, self._live, self.options, self._last_returned, self._export)
@@ -57,8 +82,9 @@ class OrderedTopicSource(DomainSubscriptionSource):
         if self._is_plain(item):
             return with_source_topic(item)
 
-        if self.selection is not None:
-            self.selection.returned = item.sequence  # otherwise an error below would acknowledge it as filtered
+        selection = self.selection or Selection(None)
+        returned = selection.returned
+        selection.returned = item.sequence  # otherwise an error below would acknowledge it as filtered
         if reports_loss(item):
             return self._loss(item)
         if item.partition:
@@ -67,6 +93,7 @@ class OrderedTopicSource(DomainSubscriptionSource):
                 remedy="Export to a topic with one partition",
             )
         self._order.check(item)
+        selection.returned = returned  # the filter may still drop it
         return with_source_topic(item)
 
     def _is_plain(self, event: Event) -> bool:

@@ -1,6 +1,6 @@
 """Drops the delivered events that `where=` rejects, a consumer group has handled, or a reset has skipped."""
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import compress
 from typing import TYPE_CHECKING, Any
 
@@ -23,6 +23,8 @@ class Selection:
         self._filter = None if where is None else Filter.parse(where)
         self.handled: dict[tuple[str, str, int], int] = dict((handled or {}).items())
         """The group's offsets that delivery has not reached yet."""
+        self.overrule: Callable[[str, Sequence[tuple[str, bytes | None]]], bool | None] | None = None
+        """Returns whether an event with this topic and these headers passes, or None to leave that to the filter."""
         self.dropped = 0
         """The number of items that were dropped."""
         self.returned = 0
@@ -41,10 +43,8 @@ class Selection:
         """Return whether the application receives the item."""
         if (self.handled or self._skipped) and self._is_handled(event):
             passes = False
-        elif self._filter is None or isinstance(event, Lost):
-            passes = True
         else:
-            passes = self._filter.matches(topic=event.topic, key=event.key, value=event.value, headers=event.headers)
+            passes = isinstance(event, Lost) or self._accepts(event.topic, event.key, event.value, event.headers)
 
         if passes:
             self.returned = event.sequence
@@ -53,12 +53,17 @@ class Selection:
             self.last_dropped = event
         return passes
 
+    def _accepts(self, topic: str, key: bytes | None, value: bytes | None, headers: Any) -> bool:
+        if self.overrule is not None and (passes := self.overrule(topic, headers)) is not None:
+            return passes
+        return self._filter is None or self._filter.accepts(EventFields(topic, key, value, headers))
+
     def of_batch(self, batch: EventBatch[Any]) -> EventBatch[Any]:
         """Return the part of a batch that passes."""
         selected = self._unhandled(batch) if (self.handled or self._skipped) and batch else batch
-        if self._filter is not None:
+        if self._filter is not None or self.overrule is not None:
             columns = zip(selected.topic, selected.key, selected.value, selected.headers, strict=True)
-            selected = selected.select([self._filter.accepts(EventFields(*fields)) for fields in columns])
+            selected = selected.select([self._accepts(*fields) for fields in columns])
 
         self.dropped += len(batch) + len(batch.lost) - len(selected) - len(selected.lost)
         self.returned = selected.sequence or self.returned

@@ -6,7 +6,8 @@ from ordered_topics.simulated import ORDERED, RegionSimulation, copy_headers, ma
 import totalorder as to
 from totalorder.kafka.transport import Partition
 from totalorder.subscriber.api.dead_letter import ParkedEvent
-from totalorder.subscriber.api.ordered_records import LOST
+from totalorder.subscriber.api.ordered_records import GAP, LOST, START
+from totalorder.subscriber.api.ordered_source import receiving_service_records
 
 TOPICS = ["deposits", "transfers", "transfers"] * 20
 
@@ -69,6 +70,52 @@ def test_events_have_their_source_topics_and_the_locations_of_their_copies(regio
         receive(service, len(TOPICS), seen := [])
     assert [event.topic for event in seen] == [event.payload for event in seen] == TOPICS
     assert [(event.kafka_topic, event.partition, event.offset) for event in seen] == [("a", 0, n) for n in range(60)]
+
+
+@each_api
+@pytest.mark.parametrize("settings", [{}, {"replica_of": "ledger"}, {"where": "_topic <> 'x'"}], ids=str)
+def test_the_records_of_services_are_skipped(region, receive, settings):
+    sim, start = region
+    with start(**settings) as service:
+        for topic in TOPICS[:6]:
+            sim.export_tick()
+            sim.export(topic)
+        receive(service, 6, seen := [])
+    assert [event.topic for event in seen] == TOPICS[:6]
+
+
+@pytest.mark.parametrize(("replica_of", "first"), [("ledger", "bank-us.services"), (None, "customer.services")])
+def test_only_a_service_receives_the_records_of_services(region, replica_of, first):
+    sim, start = region
+    with receiving_service_records():
+        service = start(replica_of=replica_of)
+    with service:
+        sim.export_tick()
+        sim.export("customer.services")
+        assert service.poll(60).topic == first
+
+
+@pytest.mark.parametrize("has_store", [False, True])
+@pytest.mark.parametrize("live", [False, True])
+def test_the_position_passes_the_records_of_services(tmp_path, has_store, live):
+    sim = RegionSimulation()
+    store = {"positions": to.SqlitePositions(tmp_path / "db")} if has_store else {}
+    with sim.service(live=live, on_lost="skip", replica_of="ledger", **store) as service:
+        sim.export_tick((START, GAP.encode()))
+        sim.export_tick()
+        assert [service.poll(1) for _ in range(5)] == [None] * 5
+
+    with receiving_service_records(), sim.service(live=live, on_lost="skip", replica_of="ledger", **store) as service:
+        sim.export("deposits")
+        assert service.poll(60).topic == "deposits"
+
+
+def test_a_skipped_record_of_a_service_still_reports_a_gap(region):
+    sim, start = region
+    with start() as service:
+        sim.export_tick((START, GAP.encode()))
+        with pytest.raises(to.EventsLost, match="The export has skipped events"):
+            service.poll(60)
 
 
 def test_the_filter_sees_source_topics_and_other_topics_pass_unchanged(region):
