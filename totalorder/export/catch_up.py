@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 from totalorder.errors import EventsLost, Fenced, SettingsError, StateError
 from totalorder.export import copies, records
 from totalorder.export.handover import hand_over, is_handed_over
+from totalorder.export.mirror import seal_own_history
 from totalorder.export.peers import (
     KafkaCopy,
     Peer,
@@ -62,8 +63,10 @@ def catch_up(settings: ExportSettings, source: str, start: Any = None) -> Caught
         if own is None and after is None:
             after = _before_first(start, peer)
 
-        # 2. Fence the export, so that its state is final.
+        # 2. Fence the export, so that its state is final. One that has left the order may not have marked the seal.
         check_sources(settings, topic)
+        if settings.home is not None:
+            seal_own_history(federation.site(settings.home), membership)
         topic.prepare()
         with _explaining_takeover(topic):
             saved = topic.take_over()
@@ -120,7 +123,7 @@ def _check_selection(
     settings: ExportSettings, federation: Federation, place: Peer, peer: KafkaCopy, own: TopicState | None
 ) -> None:
     """The export resumes with the topics that its id has saved, so those must match too."""
-    wanted = federation.topics_by_site(settings.topics)
+    wanted = federation.topics_by_site(settings.topics_in(federation))
     theirs = read_topics(federation, place.site.name, peer.state.id)
     if theirs is None:
         raise SettingsError(

@@ -7,8 +7,10 @@ from typing import Any
 
 from totalorder.errors import Error, EventsLost, HistoryLost, SettingsError, StateError, StoreUnavailable, WireError
 from totalorder.export import records
+from totalorder.export.copies import REBUILD
 from totalorder.export.feed import BATCH_EVENTS, SAVED, Batch, Restart, subscriber_options
 from totalorder.export.integrity import NEW_TOPIC
+from totalorder.export.services import always_pass, services_of
 from totalorder.export.settings import ExportSettings
 from totalorder.export.sources import check_sources, parse_any_position
 from totalorder.export.topic import OrderedTopic
@@ -17,6 +19,7 @@ from totalorder.kafka.transport import NeedsRepair
 from totalorder.sequencer.wire.slices.records import topic_ref
 from totalorder.sites.consumer import FederationSource
 from totalorder.sites.core.position import FederationPosition
+from totalorder.sites.federation import service_topics
 from totalorder.sites.subscribing import FederationSubscriptionSource
 from totalorder.subscriber import LivePosition, Position, Subscriber, parse_position
 from totalorder.subscriber.api.event_stream import StreamInternals
@@ -32,6 +35,11 @@ from totalorder.subscriber.session.resume.completeness import HistoryCompacted, 
 _COMPLETE = "complete"
 _SLICE_S = 1.0
 """How long a commit waits for the rest of a slice. The site's thread normally has it already."""
+_SERVICES_FIRST = (
+    "A service has started before this export was upgraded. If the export has been stopped since before that, run this "
+    "command once with `--reset --start saved`. Otherwise its topic lacks the services' records, and it needs a new "
+    f"--id. {REBUILD}. Without a peer that has them: {NEW_TOPIC}"
+)
 
 
 class _ExportPositions(KafkaPositions):
@@ -233,9 +241,14 @@ class EventFeed:
     def _subscribe(self) -> Subscriber[Any]:
         settings, store, topic = self._settings, self._store, self._topic
         initial: Any = self._start if store.starts_at_group and self._start != SAVED else _COMPLETE
+        source = settings.source()
+        topic.service_topics = services_of(source)
+        if self._selection is not None:
+            always_pass(self._selection, topic.service_topics)
+
         try:
             return Subscriber(
-                **settings.source(),
+                **source,
                 **subscriber_options(settings),
                 home=settings.home,
                 on_lost=settings.on_lost,
@@ -253,6 +266,8 @@ class EventFeed:
             raise self._without_history(error) from None
         except LateTopic as error:
             remedy = f"{NEW_TOPIC}. To add it from now on, run this command once with `--reset --start saved`"
+            if settings.federation is not None and service_topics(source["federation"]) & error.topics:
+                remedy = _SERVICES_FIRST
             raise SettingsError(error.what, remedy=remedy) from None
         except StateError as error:
             if not topic.is_active or store.start != SAVED or isinstance(error, WireError | HistoryLost):

@@ -23,6 +23,7 @@ from totalorder.export.events import EventFeed
 from totalorder.export.feed import SAVED, Feed, Restart
 from totalorder.export.growth import continue_database
 from totalorder.export.limits import LOG
+from totalorder.export.mirror import HistoryMirror
 from totalorder.export.regions import remedies_of_regions
 from totalorder.export.responses import SyncResponses
 from totalorder.export.settings import ExportSettings
@@ -160,7 +161,10 @@ class Export:
             self.state = self._feed.status
             LOG.info("exporting to %s after record %d", self.topic.name, self.topic.state.sequence)
             try:
-                with closing(SyncResponses(self.settings, self.topic, subscriber)) as responses:
+                with (
+                    closing(SyncResponses(self.settings, self.topic, subscriber)) as responses,
+                    closing(HistoryMirror(self.settings, subscriber)),
+                ):
                     self._copy(subscriber, responses)
             except TransactionLost as error:
                 self._check_successor(subscriber)  # Without one, the transaction or its id has only expired.

@@ -172,5 +172,4 @@ def read_topics(federation: Federation, site: str, subscriber: str) -> Topics | 
 
 def home_of(settings: ExportSettings, federation: Federation) -> str:
     """Returns the site that stores the export's subscription."""
-    chosen = federation.topics_by_site(settings.topics)
-    return settings.home or next(site for site in federation.ranks if site in chosen)
+    return settings.home or federation.sites[0].name

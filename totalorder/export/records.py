@@ -4,7 +4,7 @@ docs/reference/formats.md specifies them.
 """
 
 import json
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from itertools import takewhile
 from typing import Any, NamedTuple
 
@@ -24,6 +24,7 @@ from totalorder.subscriber.api.ordered_records import (
     PARTITION as PARTITION,
     POSITION as POSITION,
     SEQUENCE as SEQUENCE,
+    SERVICE_MARK,
     SITE as SITE,
     START,
     TOPIC as TOPIC,
@@ -57,16 +58,20 @@ def as_batch(items: Iterable[Event | Lost]) -> EventBatch[Any]:
     return LiveBatch(lost, listed[len(lost) :])
 
 
-def records_of(batch: EventBatch[Any], first: int, place: "Placement", start: str | None = None) -> Records:
+def records_of(
+    batch: EventBatch[Any], first: int, place: "Placement", start: str | None = None, services: Collection[str] = ()
+) -> Records:
     """Returns a marker in every partition for each loss, and a record for each event, numbered from `first`.
 
-    With `start`, the first event gets that START header.
+    With `start`, the first event gets that START header. The events of the Kafka topics `services` get SERVICE_MARK.
     """
     numbers = np.arange(len(batch)) + first + len(batch.lost)
     keys, values, own = _payload(batch)
+    extra: dict[int, Headers] = dict.fromkeys(_rows_of(batch, services), (SERVICE_MARK,))
     if start is not None and len(batch):
-        started = encode_headers((*batch[0].headers, (START, start.encode())))
-        own = concatenated([Spans.of([started]), own[1:]])
+        extra[0] = (*extra.get(0, ()), (START, start.encode()))
+    if extra:
+        own = _with_headers(batch, own, extra)
     bodies, times = bodies_of(keys, values, *_headers(batch, own, numbers)), batch.timestamp_ms
     found = Records(bodies, place.of_batch(batch, keys), times + (times == 0), numbers)
     if not batch.lost:
@@ -79,6 +84,19 @@ def records_of(batch: EventBatch[Any], first: int, place: "Placement", start: st
         np.append(np.zeros(len(marked), np.int64), found.timestamp_ms),
         np.append(marked + first, numbers),
     )
+
+
+def _rows_of(batch: EventBatch[Any], topics: Collection[str]) -> list[int]:
+    return [row for row, topic in enumerate(batch.kafka_topic) if topic in topics] if topics else []
+
+
+def _with_headers(batch: EventBatch[Any], own: Spans, extra: dict[int, Headers]) -> Spans:
+    """Returns the encoded headers `own`, with more of them in some rows."""
+    headers = batch.headers
+    replaced = Spans.of([encode_headers((*headers[row], *more)) for row, more in extra.items()])
+    rows = np.arange(len(batch))
+    rows[list(extra)] = len(batch) + np.arange(len(extra))
+    return concatenated([own, replaced])[rows]
 
 
 def _large_parts(batch: EventBatch[Any]) -> list[EventColumns]:

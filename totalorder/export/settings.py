@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Annotated, Any, ClassVar, Literal
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal
 
 from pydantic import Field, field_validator
 from pydantic_settings import BaseSettings, NoDecode, SettingsConfigDict
@@ -10,6 +10,9 @@ from pydantic_settings import BaseSettings, NoDecode, SettingsConfigDict
 from totalorder.config import ENV_PREFIX, load
 from totalorder.config_file import leaves
 from totalorder.errors import SettingsError
+
+if TYPE_CHECKING:
+    from totalorder.sites.federation import Federation
 
 MAX_PARTITIONS = 10_000
 _CDC_TIMEOUT = {"transaction.timeout.ms": "900000"}
@@ -154,11 +157,20 @@ class ExportSettings(BaseSettings):
             servers, shared = servers or found.bootstrap_servers, found.kafka
         return servers or self.bootstrap_servers, (_CDC_TIMEOUT if self.cdc else {}) | shared | self.to_kafka
 
+    def topics_in(self, federation: "Federation") -> tuple[str, ...]:
+        """Returns `topics` and the sites' `<domain>.services`. Without `topics` it is empty, which callers refuse."""
+        from totalorder.sites.federation import service_topics
+
+        return tuple(sorted({*self.topics, *service_topics(federation)})) if self.topics else ()
+
     def source(self) -> dict[str, Any]:
         """Returns the arguments that a Subscriber and a Reader of the exported events share."""
         shared = {"topics": self.topics or None, "pattern": self.pattern}
         if self.federation is not None:
-            return shared | {"federation": self.federation}
+            from totalorder.sites.federation import Federation  # `--help` must not load the library
+
+            federation = Federation.load(self.federation)
+            return shared | {"topics": self.topics_in(federation) or None, "federation": federation}
         return shared | {"domain": self.domain, "bootstrap_servers": self.bootstrap_servers, "kafka": self.kafka}
 
 

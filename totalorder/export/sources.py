@@ -32,13 +32,13 @@ class SourceDomain(NamedTuple):
 
 def domains_of(settings: ExportSettings, choice: TopicFilter | None = None) -> dict[str, SourceDomain]:
     """Returns the domains by their sites. A single domain has the site "". `choice` replaces the settings' topics."""
-    choice = choice or checked_choice("An export", settings.topics or None, settings.pattern)
+    choice = choice or checked_choice("An export", settings.topics or None, settings.pattern, settings.domain)
     if settings.federation is None:
         return {"": SourceDomain(settings.domain, settings.bootstrap_servers, settings.kafka, choice)}
     federation, found = Federation.load(settings.federation), {}
     if settings.home is not None:
         federation.site(settings.home)  # raises for an unknown name, before the export creates its topics
-    for name, topics in federation.topics_by_site(settings.topics).items():
+    for name, topics in federation.topics_by_site(settings.topics_in(federation)).items():
         site = federation.site(name)
         found[name] = SourceDomain(site.domain, site.bootstrap_servers, dict(site.kafka), TopicFilter(tuple(topics)))
     return found
@@ -50,7 +50,8 @@ def check_sources(settings: ExportSettings, topic: OrderedTopic, topics: TopicFi
         check_name(settings.id, domain)
         if site in ("", settings.home):  # the other sites are far away, and OrderedTopic stops at their first copy
             _check_unread(topic, domain, servers, kafka)
-        own = DomainTopics(domain=domain).own()
+        names = DomainTopics(domain=domain)
+        own = {*names.own(), names.services, names.history}
         for name in (name for name in (topic.name, topic.topic) if name in own or choice.selects(name)):
             with closing(TopicInspector(servers, kafka)) as source:
                 if source.cluster_id() != topic.inspector.cluster_id():

@@ -55,6 +55,8 @@ class OrderedTopic(StateWriter):
         """An offset of partition 0 that follows all committed records. Any thread may read it."""
         self.newest_position: str | None = None
         """The position in the topic's last record at a takeover that resets it."""
+        self.service_topics: frozenset[str] = frozenset()
+        """The source topics whose copies get the services' header. The feed sets them."""
         self._describe_at = 0.0
 
     @property
@@ -194,7 +196,7 @@ class OrderedTopic(StateWriter):
         items, state, first = records.as_batch(batch), self.state, self.state.sequence + 1
         if items.lost:
             check_may_skip(self._settings, state, items.lost)
-        found = records.records_of(items, first, self._place, state.next_start)
+        found = records.records_of(items, first, self._place, state.next_start, self.service_topics)
         count, refusal = self._writable(items, found)
         if (fitting := self._fit(found.body)) < count:
             if (row := found.sequence.item(fitting) - first - len(items.lost)) < 0:

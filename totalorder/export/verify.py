@@ -11,6 +11,7 @@ from typing import Any
 from totalorder.errors import Contradiction, EventsLost, SettingsError, StateError
 from totalorder.export import records
 from totalorder.export.integrity import NEW_TOPIC
+from totalorder.export.services import always_pass, services_of
 from totalorder.export.settings import ExportSettings
 from totalorder.export.sources import domains_of, parse_any_position
 from totalorder.export.state import TopicState
@@ -21,7 +22,8 @@ from totalorder.kafka.transport import Record
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.slices.records import topic_ref
 from totalorder.subscriber import Event, Lost, Position, Reader
-from totalorder.subscriber.api.ordered_records import without_start
+from totalorder.subscriber.api.ordered_records import SERVICE_MARK, without_start
+from totalorder.subscriber.api.selection import Selection
 from totalorder.subscriber.event import event_label
 from totalorder.subscriber.live_position import LiveMismatch, compare, confirmed_of
 
@@ -118,6 +120,11 @@ class _Comparison:
     ) -> None:
         self._settings, self._state, self._until, self._keeps_time = settings, state, until, keeps_time
         self._place = records.Placement(state.partition_by, len(state.checked))
+        self._source = settings.source()
+        self._services = services_of(self._source)
+        self._selection = Selection(state.where)
+        if state.where is not None:
+            always_pass(self._selection, self._services)
         self._verdict = Verdict()
         self._deleted: dict[tuple[str, str, int], int] = {}
         """For each site, topic and partition of the source, the last offset that the Reader found deleted."""
@@ -161,7 +168,8 @@ class _Comparison:
     def unseen(self) -> Iterator[str]:
         """See Verdict. Call it after `run`."""
         for site, source in domains_of(self._settings).items():
-            own, inspector = DomainTopics(domain=source.domain).own(), self._sources[site]
+            own = DomainTopics(domain=source.domain).own() | {DomainTopics(domain=source.domain).history}
+            inspector = self._sources[site]
             for name in filter(source.choice.selects, inspector.topics()):
                 if name not in own and (site, name) not in self._seen and inspector.has_records(name):
                     yield f"{site}/{name}" if site else name
@@ -208,9 +216,8 @@ class _Comparison:
 
     def _reader(self, start: Any, until: Any = None) -> Reader[Any]:
         until = parse_any_position(self._until) if until is None else until
-        arguments = {"until": until, "where": self._state.where, "on_lost": "skip"}
         try:
-            return Reader(**self._settings.source(), start=start, max_buffered=_POLL_EVENTS, **arguments)
+            return Reader(**self._source, start=start, until=until, on_lost="skip", max_buffered=_POLL_EVENTS)
         except EventsLost as error:
             raise _TooOld(error.what) from None
 
@@ -219,7 +226,7 @@ class _Comparison:
         while not reader.finished:
             batch = reader.poll_batch(_POLL_EVENTS, _POLL_S)
             self._compacted, compacted = self._compacted + reader.compacted - compacted, reader.compacted
-            for item in batch:
+            for item in self._selection.of_batch(batch):
                 if isinstance(item, Lost):
                     self._deleted[getattr(item, "site", ""), item.kafka_topic, item.partition] = item.last_offset
                 elif not (self._state.ahead and self._state.is_repeat(item)):
@@ -312,10 +319,11 @@ class _Comparison:
 
     def _check_copy(self, record: Record, event: Event) -> None:
         added = len(records.headers_of(event, 0)) - len(event.headers)
+        headers = (*event.headers, SERVICE_MARK) if event.kafka_topic in self._services else event.headers
         facts = {
             "key": record.key == event.key,
             "value": record.value == event.value,
-            "headers": without_start(record.headers[:-added]) == without_start(event.headers),
+            "headers": without_start(record.headers[:-added]) == without_start(headers),
             "timestamp": not self._keeps_time or record.timestamp_ms == (event.timestamp_ms or 1),
             "partition": record.partition == self._place(event),
         }

@@ -155,6 +155,11 @@ class Federation:
         return {site: frozenset(names) for site, names in found.items()}
 
 
+def service_topics(federation: Federation) -> frozenset[str]:
+    """Return the name `SITE/<domain>.services` of each site."""
+    return frozenset(f"{site.name}/{DomainTopics(domain=site.domain).services}" for site in federation.sites)
+
+
 def _site(name: str, table: object) -> Site:
     _check_keys(f"site {name!r:.80}", table, _SITE_KEYS, required=3)
     assert isinstance(table, dict)

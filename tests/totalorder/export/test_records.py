@@ -12,6 +12,7 @@ from totalorder.kafka.block import RecordBlock
 from totalorder.kafka.producing.encoding import Author, encode_batch, frame
 from totalorder.kafka.transport import Record
 from totalorder.sequencer.wire.stamps import Source
+from totalorder.subscriber.api.ordered_records import GAP, SERVICE_MARK, START
 from totalorder.subscriber.delivery.columns import EventColumns
 from totalorder.subscriber.live.events import LivePart, live_batch
 from totalorder.subscriber.live.ordering.keys import unknown_keys
@@ -40,11 +41,13 @@ ORIGIN = Position(domain="shop", log="LOGID", g=0)
 @pytest.mark.parametrize("has_columns", [True, False])
 def test_each_record_has_its_event_with_the_added_headers(counts, has_columns):
     batch, place = live_batch([], list(map(part_of, counts)), ORIGIN), Placement("key", 7)
-    found = records_of(batch if has_columns else as_batch(list(batch)), 95, place)
+    found = records_of(batch if has_columns else as_batch(list(batch)), 95, place, GAP, {"a"})
     assert found.partition.tolist() == list(map(place, batch))
     (framed,) = frame(0 * found.partition, found.body, found.timestamp_ms, 1 << 30)
     records = DefaultRecordBatch(encode_batch(framed, Author(), 0, "none"))
     for number, (event, record) in enumerate(zip(batch, records, strict=True), 95):
         headers = [(name, text.encode() if isinstance(text, str) else text) for name, text in headers_of(event, number)]
+        extra = [SERVICE_MARK] * (event.kafka_topic == "a") + [(START, GAP.encode())] * (number == 95)
+        headers[len(event.headers) : len(event.headers)] = extra
         assert (record.key, record.value, record.timestamp) == (event.key, event.value, event.timestamp_ms)
         assert record.headers == headers

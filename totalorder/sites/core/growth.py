@@ -38,6 +38,18 @@ def add_new_sites(
     return replace(position, cursors=tuple(cursors.values())), schedule
 
 
+def add_service_topics(schedule: Schedule, services: Topics) -> Schedule:
+    """Add the sites' empty `<domain>.services` to all phases that read those sites.
+
+    A change of topics would take effect at another time in each region, and skip the events before it.
+    """
+
+    def extended(topics: Topics) -> Topics:
+        return {site: names | services.get(site, frozenset()) for site, names in topics.items()}
+
+    return tuple(phase._replace(topics=extended(phase.topics)) for phase in schedule)
+
+
 def _is_beyond_seal(cursor: Cursor | None, time_ms: int, membership: Membership) -> bool:
     """A reader of one site ignores its seals, so it may have delivered events that are still postponed."""
     if cursor is None:

@@ -30,7 +30,9 @@ class HistoryCompacted(SettingsError):
 
 
 class LateTopic(SettingsError):
-    """A restart adds a topic that has events."""
+    """A restart adds `topics` that have events."""
+
+    topics: frozenset[str] = frozenset()
 
 
 def incomplete(id: str, missing: str, name: str = "initial") -> HistoryIncomplete:  # noqa: A002
@@ -69,13 +71,15 @@ def check_not_compacted(transport: Transport, id: str, kafka_topics: Iterable[st
 def check_no_late_topics(id: str, late: Collection[str]) -> None:  # noqa: A002
     """Raise SettingsError if a restart adds topics whose earlier events the id would never get."""
     if late:
-        raise LateTopic(
+        error = LateTopic(
             f"Added topic has earlier events: subscriber {id!r} is not subscribed to "
             f"{few([*map(repr, sorted(late))], _MAX_NAMED)}, and would never receive those events",
             remedy="To apply them, start a new id (for a Service, a new `replica`) on an empty database, or on a dump "
             'of a replica that reads the topic. To start the topic at its next event, pass initial="now" '
             "(--initial now) for one start. Replicas then stay equal only if the topic is idle until all have started",
         )
+        error.topics = frozenset(late)
+        raise error
 
 
 def has_events(transport: Transport, domain: str, topic: str, topic_by: str, others: Others) -> bool:
