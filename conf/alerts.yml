@@ -260,6 +260,53 @@ groups:
         annotations:
           summary: The replicas of service {{ $labels.service }} in domain {{ $labels.domain }} differ.
           runbook: docs/operations/runbook.md#totalorderreplicasdiffer
+      # These four need `totalorder status --metrics-port` or the service's SubscriberCollector.
+      - alert: TotalorderReplicaDiverged
+        expr: >-
+          max by (domain, id) (
+            totalorder_subscription_service_state{state="differs"} == 1
+            or totalorder_subscriber_service_state{state="differs"} == 1
+          )
+        labels:
+          severity: critical
+        annotations:
+          summary: Replica {{ $labels.id }} of domain {{ $labels.domain }} differs from another replica.
+          runbook: docs/operations/runbook.md#totalorderreplicadiverged
+      - alert: TotalorderReplicaHeld
+        expr: >-
+          max by (domain, id) (
+            totalorder_subscription_service_state{state="held"} == 1
+            or totalorder_subscriber_service_state{state="held"} == 1
+          )
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: Replica {{ $labels.id }} of domain {{ $labels.domain }} is held at an event.
+          runbook: docs/operations/runbook.md#totalorderreplicaheld
+      - alert: TotalorderReplicaWaiting
+        expr: >-
+          max by (domain, id) (
+            totalorder_subscription_service_state{state="waiting"} == 1
+            or totalorder_subscriber_service_state{state="waiting"} == 1
+          )
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: Replica {{ $labels.id }} of domain {{ $labels.domain }} is waiting for a release.
+          runbook: docs/operations/runbook.md#totalorderreplicawaiting
+      - alert: TotalorderEventsKept
+        expr: >-
+          max by (domain, id) (
+            totalorder_subscription_kept_events > 0 or totalorder_subscriber_kept_events > 0
+          )
+        for: 10s
+        labels:
+          severity: warning
+        annotations:
+          summary: Replica {{ $labels.id }} of domain {{ $labels.domain }} keeps {{ $value }} dropped events.
+          runbook: docs/operations/runbook.md#totalordereventskept
       - alert: TotalorderProofBehind
         expr: totalorder_audit_proof_age_seconds > 900
         for: 5m

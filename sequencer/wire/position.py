@@ -10,6 +10,7 @@ from itertools import pairwise
 from typing import Any, NamedTuple
 
 from totalorder.errors import UpgradeNeeded, WireError
+from totalorder.sequencer.wire.condition import ServiceCondition, decode_condition, encode_condition
 from totalorder.sequencer.wire.control import Ended, Grant, Link, decode_answer, encode_answer
 from totalorder.sequencer.wire.limits import MAX_ANSWER_BYTES, MAX_STAMPS_PARTITIONS
 from totalorder.sequencer.wire.names import stamps_partition
@@ -167,6 +168,8 @@ class SavedPosition:
     """Whether this is the last record of a process that has closed."""
     skipped: frozenset[tuple[Source, int]] = frozenset()
     """The events after `position` that a reset has skipped, as pairs of partition and offset."""
+    condition: ServiceCondition | None = None
+    """What a service's replica reports to operators."""
 
     def __post_init__(self) -> None:
         if self.anew and not self.stored:
@@ -218,6 +221,8 @@ def encode_saved(saved: SavedPosition) -> bytes:
         record["group"] = saved.group._asdict() | {"handled": _by_topic(saved.group.handled)}
     if saved.skipped:
         record["skipped"] = sorted([*source, offset] for source, offset in saved.skipped)
+    if saved.condition is not None:
+        record["condition"] = encode_condition(saved.condition)
     if position.patterns:
         record["patterns"] = sorted(position.patterns.items())
     return json.dumps(record, separators=(",", ":"), sort_keys=True).encode()
@@ -313,6 +318,7 @@ def _saved(record: Mapping[str, Any]) -> SavedPosition:
         finished=_by_source(record["finished"]) if "finished" in record else None,
         group=_group(record["group"]) if "group" in record else None,
         closed=record.get("closed") is True,
+        condition=decode_condition(record.get("condition")),
         skipped=frozenset(
             (Source(text(topic), text(topic_id), number(part)), number(offset))
             for topic, topic_id, part, offset in record.get("skipped", ())

@@ -19,6 +19,8 @@ from totalorder.monitoring.observation import (
     ParkedEvents,
     Subscription,
 )
+from totalorder.monitoring.replicas import ConditionState, ReplicaStatus, replica_statuses, state_of
+from totalorder.sequencer.wire.condition import ServiceState
 from totalorder.sequencer.wire.slices.records import LATE_FOR_MS
 from totalorder.text import few
 
@@ -43,12 +45,16 @@ Kind = Literal[
     "transaction_open",
     "events_lost",
     "site_behind",
+    "replica_differs",
+    "replica_held",
+    "replica_waiting",
     "subscriber_slow",
     "events_parked",
+    "events_kept",
 ]
 JobState = Literal["running", "down", "unknown"]
 DeliveryState = Literal["running", "live_only", "stopped", "unknown"]
-SubscriptionState = Literal["ok", "parked", "slow", "lost", "expired"]
+SubscriptionState = Literal["ok", "parked", "slow", "lost", "expired", ConditionState]
 LimitKind = Literal["lease", "retention", "compaction", "max_unconfirmed"]
 _LIMITS: dict[LimitKind, str] = {
     "lease": "the lease of {} expires",
@@ -56,6 +62,20 @@ _LIMITS: dict[LimitKind, str] = {
     "compaction": "Kafka may compact unstamped events of {}",
     "max_unconfirmed": "live subscribers may reach the default max_unconfirmed",
 }
+_REPLICA_PROBLEMS: dict[ServiceState, tuple[Kind, str, str]] = {
+    "differs": (
+        "replica_differs",
+        "differs from another replica",
+        "Decide which one is right, run `totalorder service trust NAME --replica ID`, and repair the others",
+    ),
+    "held": (
+        "replica_held",
+        "is held",
+        "Fix the error in its log. If all replicas are held at this event, `totalorder service fail NAME` fails it",
+    ),
+    "waiting": ("replica_waiting", "is waiting for a release", "Start a worker of that release for this replica"),
+}
+"""For each state of a replica that needs an operator: the problem's kind, its predicate and its remedy."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -184,6 +204,7 @@ class DomainStatus:
     late_partitions: tuple[LateStatus, ...] = ()
     federation_ids: tuple[FederationIdStatus, ...] = ()
     parked: tuple[ParkedEvents, ...] = ()
+    replicas: tuple[ReplicaStatus, ...] = ()
 
 
 def assess(now: Observation, before: Observation | None = None, max_lag_s: float = MAX_LAG_S) -> DomainStatus:
@@ -201,6 +222,7 @@ def assess(now: Observation, before: Observation | None = None, max_lag_s: float
     subscriptions = [_subscription(each, earlier.get(each.id), now, max_lag_s) for each in now.subscriptions]
     subscriptions.sort(key=_worst_first)
     federation_ids = federation_statuses(now, max_lag_s)
+    replicas = replica_statuses(now)
     is_behind = _is_behind(now.backlog, before.backlog if before else None, now, max_lag_s)
     problems = (
         *_broker_problems(now),
@@ -209,8 +231,10 @@ def assess(now: Observation, before: Observation | None = None, max_lag_s: float
         *_transaction_problems(transactions),
         *_loss_problems(job, subscriptions),
         *_federation_problems(federation_ids),
+        *_replica_problems(replicas),
         *_subscriber_problems(subscriptions),
         *_parking_problems(now),
+        *_keeping_problems(replicas),
     )
     return DomainStatus(
         domain=now.domain,
@@ -227,6 +251,7 @@ def assess(now: Observation, before: Observation | None = None, max_lag_s: float
         late_partitions=tuple(_late_partitions(job, now)),
         federation_ids=federation_ids,
         parked=now.parked,
+        replicas=replicas,
     )
 
 
@@ -402,6 +427,8 @@ def _subscription(
         state = "expired"
     elif lost:
         state = "lost"
+    elif (reported := state_of(found.condition)) is not None:
+        state = reported
     elif is_slow:
         state = "slow"
     elif any(each.id == found.id for each in now.parked):
@@ -549,6 +576,25 @@ def _federation_problems(ids: tuple[FederationIdStatus, ...]) -> Iterator[Proble
             what=f"An export or subscriber of federation {first.federation} is {first.state}: {first.id} {lag}{more}",
             remedy=f"Check its process. If it is abandoned, `totalorder subscriptions end {first.id}` prints the "
             "command that ends it",
+        )
+
+
+def _replica_problems(replicas: tuple[ReplicaStatus, ...]) -> Iterator[Problem]:
+    for state, (kind, predicate, remedy) in _REPLICA_PROBLEMS.items():
+        if found := [each for each in replicas if each.state == state]:
+            more = f" (and {len(found) - 1:,} more)" if found[1:] else ""
+            detail = found[0].detail.rstrip(".")
+            what = f"Replica {found[0].id}{more} {predicate}"
+            yield Problem(kind=kind, what=f"{what}: {detail}" if detail else what, remedy=remedy)
+
+
+def _keeping_problems(replicas: tuple[ReplicaStatus, ...]) -> Iterator[Problem]:
+    if counts := [f"{each.id} has {each.kept_events:,}" for each in replicas if each.kept_events]:
+        yield Problem(
+            kind="events_kept",
+            what=f"A service keeps events that it has dropped: {few(counts, _NAMED)}",
+            remedy="List them with `totalorder service kept NAME --database URL`. Then run `service retry NAME ID` or "
+            "`service drop NAME ID` for each",
         )
 
 

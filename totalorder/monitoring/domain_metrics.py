@@ -15,6 +15,7 @@ from totalorder.monitoring.assessment import (
 )
 from totalorder.monitoring.families import Families
 from totalorder.monitoring.server import Health
+from totalorder.sequencer.wire.condition import ServiceState
 
 MAX_SUBSCRIPTIONS = 100
 """Only this many subscriptions get series of their own: those with losses, then those with the most lag."""
@@ -88,6 +89,15 @@ def _parking_metrics(families: Families, status: DomainStatus) -> Iterator[Metri
     yield families.gauge("domain_unread_dead_letter_topics", "Dead-letter topics that `status` cannot read.", unread)
 
 
+def _replica_metrics(families: Families, status: DomainStatus) -> Iterator[Metric]:
+    gauge = families.gauge
+    shown = status.replicas[:MAX_SUBSCRIPTIONS]
+    states = {(each.id, state): state == each.state for each in shown for state in get_args(ServiceState)}
+    yield gauge("subscription_service_state", "1 for the saved state of a service's replica.", states, "id", "state")
+    kept = {each.id: each.kept_events for each in shown}
+    yield gauge("subscription_kept_events", "Dropped events that the replica keeps for an operator.", kept, "id")
+
+
 def _federation_metrics(families: Families, status: DomainStatus) -> Iterator[Metric]:
     gauge, labels = families.gauge, ("federation", "id")
     shown = {(each.federation, each.id): each for each in status.federation_ids[:MAX_SUBSCRIPTIONS]}
@@ -122,4 +132,5 @@ class StatusMetrics:
             yield from _delivery_metrics(self.families, status.delivery)
             yield from _subscription_metrics(self.families, status)
             yield from _parking_metrics(self.families, status)
+            yield from _replica_metrics(self.families, status)
             yield from _federation_metrics(self.families, status)

@@ -9,12 +9,13 @@ from dataclasses import dataclass
 from typing import Literal
 
 from totalorder.monitoring.observation import FederationId, FederationProgress, Observation
+from totalorder.monitoring.replicas import ConditionState, state_of
 
 SAVE_S = 5.0
 """How often a running process saves its record. It is added to the permitted lag."""
 _MISSED_SAVES = 3
 
-FederationState = Literal["ok", "waiting", "slow", "stopped", "unknown"]
+FederationState = Literal["ok", "waiting", "slow", "stopped", "unknown", ConditionState]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -24,6 +25,7 @@ class FederationIdStatus:
     Attributes:
         state: "ok" unless it lags. Then it is "stopped" if no process saves, "waiting" if it has finished all that it
             could read of `slowest_site`, and else "slow". It is "unknown" if its record or the slice log is unreadable.
+            The condition of a service's replica replaces these.
         slowest_site: The site that it had read least far when it saved, apart from those that a seal let it pass.
     """
 
@@ -73,7 +75,7 @@ def _status(
     return FederationIdStatus(
         id=found.id,
         federation=found.federation,
-        state=state,
+        state=state_of(progress.condition) or state,
         lag_s=lag_s if progress.complete_ms else None,  # A start at the earliest event has no time yet.
         slowest_site=slowest,
         saved_age_s=max(0, now.time_ms - progress.saved_ms) / 1000,

@@ -5,6 +5,7 @@ from dataclasses import dataclass, field
 from typing import Literal, NamedTuple
 
 from totalorder.kafka.topic_ids import NamedPartition
+from totalorder.sequencer.wire.condition import ServiceCondition
 from totalorder.sequencer.wire.slices.records import LatePartition
 
 ExpiryKind = Literal["retention", "compaction"]
@@ -105,6 +106,7 @@ class Subscription:
     is_live: bool = False
     shares_partitions: bool = False
     backlog: Backlog | None = None
+    condition: ServiceCondition | None = None
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -122,6 +124,7 @@ class FederationProgress:
     saved_ms: int
     complete_ms: int
     read_ms: Mapping[str, int]
+    condition: ServiceCondition | None = None
 
 
 @dataclass(frozen=True, kw_only=True)

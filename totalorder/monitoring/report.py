@@ -16,10 +16,12 @@ from totalorder.monitoring.assessment import (
 )
 from totalorder.monitoring.federation_lag import FederationIdStatus
 from totalorder.monitoring.observation import ParkedEvents
+from totalorder.monitoring.replicas import ReplicaStatus
 from totalorder.text import few, utc_text
 
 MAX_ROWS = 20
 _MAX_TOPICS_CHARS = 40
+_RELEASE = "waiting for a release"
 
 
 def status_lines(status: DomainStatus) -> Iterator[str]:
@@ -62,6 +64,8 @@ def status_lines(status: DomainStatus) -> Iterator[str]:
     yield from _table(headings, [_subscription(each) for each in status.subscriptions])
     columns = ("FEDERATION ID", "STATE", "LAG TIME", "SLOWEST SITE", "SAVED", "HOME", "GENERATION", "TOPICS")
     yield from _table(columns, list(map(_federation_id, status.federation_ids)))
+    replicas = [_replica(each) for each in status.replicas if each.state != "serving" or each.kept_events]
+    yield from _table(("REPLICA", "STATE", "KEPT EVENTS", "DETAIL"), replicas)
     yield from _table(("PARKED BY", "EVENTS", "DEAD-LETTER TOPIC"), list(map(_parked, status.parked)))
     if not status.subscriptions and not status.federation_ids:
         yield from ("", "No subscriptions.")
@@ -111,7 +115,7 @@ def _subscription(each: SubscriptionStatus) -> tuple[str, ...]:
     is_expired = each.state == "expired"
     return (
         each.id,
-        each.state,
+        _state(each.state),
         str(each.g),
         "-" if is_expired else _number(each.lag_events),
         "-" if is_expired else duration(each.lag_s),
@@ -125,7 +129,7 @@ def _subscription(each: SubscriptionStatus) -> tuple[str, ...]:
 def _federation_id(each: FederationIdStatus) -> tuple[str, ...]:
     return (
         each.id,
-        each.state,
+        _state(each.state),
         duration(each.lag_s),
         each.slowest_site or "-",
         "?" if each.saved_age_s is None else f"{duration(each.saved_age_s)} ago",
@@ -133,6 +137,14 @@ def _federation_id(each: FederationIdStatus) -> tuple[str, ...]:
         _number(each.generation),
         _topics(each.topics),
     )
+
+
+def _state(state: str) -> str:
+    return _RELEASE if state == "waiting_for_release" else state
+
+
+def _replica(each: ReplicaStatus) -> tuple[str, ...]:
+    return each.id, _RELEASE if each.state == "waiting" else each.state, _number(each.kept_events), each.detail
 
 
 def _parked(each: ParkedEvents) -> tuple[str, ...]:

@@ -5,12 +5,13 @@ import time
 import weakref
 from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, get_args
 
 from prometheus_client.core import Metric
 
 from totalorder.errors import SettingsError
 from totalorder.monitoring.families import Families
+from totalorder.sequencer.wire.condition import ServiceCondition, ServiceState
 
 if TYPE_CHECKING:
     from totalorder.subscriber.monitoring.metrics import Metrics
@@ -113,9 +114,28 @@ class SubscriberCollector:
         unfinished = {key: _unfinished_s(each.subscriber()) for key, each in active.items()}
         text = "For how long one event has been the oldest that run() has not finished. It is measured at the scrape."
         yield families.gauge("subscriber_oldest_unfinished_seconds", text, unfinished, *labels)
+        yield from _service_metrics(families, active)
         ages = {key: now - each.taken_at for key, each in active.items()}
         text = "The age of the other values. It rises while the application does not poll."
         yield families.gauge("subscriber_poll_age_seconds", text, ages, *labels)
+
+
+def _service_metrics(families: Families, active: dict[tuple[str, str], _Snapshot]) -> Iterator[Metric]:
+    found = {key: condition for key, each in active.items() if (condition := _condition(each.subscriber()))}
+
+    states = {(*key, state): state == each.state for key, each in found.items() for state in get_args(ServiceState)}
+    text = "1 for the state of a service's replica."
+    yield families.gauge("subscriber_service_state", text, states, "domain", "id", "state")
+
+    kept = {key: each.kept for key, each in found.items()}
+    text = "Dropped events that the replica keeps for an operator."
+    yield families.gauge("subscriber_kept_events", text, kept, "domain", "id")
+
+
+def _condition(subscriber: Any) -> ServiceCondition | None:
+    """Return None unless the subscriber belongs to a service."""
+    hook = None if subscriber is None else getattr(subscriber._source, "condition", None)
+    return None if hook is None else hook()
 
 
 def _unfinished_s(subscriber: Any) -> float | None:

@@ -94,6 +94,7 @@ class SubscriptionTable:
                 is_expired=isinstance(link, Ended),
                 is_live=isinstance(link, Grant) and is_live_nonce(link.nonce),
                 shares_partitions=progress is not None and progress.topic_by != "topic",
+                condition=saved.condition if saved else None,
             )
             yield Listed(found, progress, saved.finished if saved else None)
 

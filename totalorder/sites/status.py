@@ -60,6 +60,7 @@ def _newest_progress(records: list[tuple[Saved, int]], digest: str) -> Federatio
         saved_ms=saved_ms,
         complete_ms=saved.progress.position.complete_ms,
         read_ms=saved.progress.read_ms,
+        condition=saved.progress.condition,
     )
 
 

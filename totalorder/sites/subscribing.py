@@ -25,6 +25,7 @@ from totalorder.subscriber.api.source import Delivered
 from totalorder.subscriber.api.standby_source import StandbySource
 from totalorder.subscriber.event import Event
 from totalorder.subscriber.fetch.tails import JOB_WAIT_S
+from totalorder.subscriber.monitoring.condition import no_condition
 from totalorder.subscriber.monitoring.monitor import Changed, Granted
 from totalorder.subscriber.option_table import Kind
 from totalorder.subscriber.options import Options
@@ -100,7 +101,12 @@ class FederationSubscriptionSource(FederationSource, StandbySource):
 
     # --- events -------------------------------------------------------------------------------------------------------
 
+    def _note_condition(self) -> None:
+        if self.condition is not no_condition:
+            self.subscription.note_condition(self.condition())
+
     def _peek(self) -> Lane | None:
+        self._note_condition()
         if self._receipts is not None:
             self._receipts.send()
         lane, merge = self.subscription.peek(), self.stream.merge
@@ -158,6 +164,7 @@ class FederationSubscriptionSource(FederationSource, StandbySource):
     def rest(self, timeout_s: float) -> None:
         """See SubscriptionSource."""
         self._notify_listeners()
+        self._note_condition()
         self.subscription.peek()
         self._tracker.polls(reads_store=True)
         self.stream.wait(timeout_s)
@@ -316,6 +323,7 @@ class FederationSubscriptionSource(FederationSource, StandbySource):
             with suppress(Error):
                 self._receipts.finish(waits=isinstance(failure, HandlerFailed | None))
         try:
+            self._note_condition()
             self.subscription.close(saves=not isinstance(failure, Fenced | Interrupted | Defect))
         finally:
             self._end_turn()

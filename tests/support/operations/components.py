@@ -30,11 +30,13 @@ from totalorder.monitoring.observation import (
 )
 from totalorder.monitoring.server import registry_of
 from totalorder.monitoring.subscribers import SubscriberCollector
+from totalorder.subscriber.monitoring.condition import ServiceCondition
 from totalorder.subscriber.monitoring.metrics import Metrics
 from totalorder.subscriber.monitoring.monitor import Hold, Wait
 
 SECRET = "hunter2"
 NOW_MS = 1_800_000_000_000
+SERVING = ServiceCondition("serving", "", 0)
 SETTINGS = SimpleNamespace(domain="shop", bootstrap_servers="127.0.0.1:1", kafka={"ssl.key.password": SECRET})
 
 
@@ -91,6 +93,7 @@ class _Subscriber:
     _closed = False
     _guard = SimpleNamespace(failure=None)
     _source = SimpleNamespace(name="shop", options=SimpleNamespace(id="billing"), on_tick=[], unfinished_s=lambda: 0.0)
+    _source.condition = lambda: SERVING
 
     def metrics(self):
         hold = Hold(wait=Wait(kind="stamps"), for_s=1)
@@ -127,7 +130,7 @@ def all_metrics():
     applier._source_s = 1
     found |= _scraped(applier)
     lost = StatusMetrics("shop")
-    late = subscription("late", replace(backlog(5, 5, 0), lost=1))
+    late = subscription("late", replace(backlog(5, 5, 0), lost=1), condition=SERVING)
     progress = FederationProgress(generation=1, home="eu", topics=(), saved_ms=1, complete_ms=1, read_ms={"us": 1})
     sites = {"federation_ids": (FederationId(federation="bank", id="bank-eu", progress=progress),), "slice_ms": 1}
     parked = (ParkedEvents(topic="shop.parked", id="late", events=1),)

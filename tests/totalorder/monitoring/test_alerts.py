@@ -75,6 +75,16 @@ CASES = {
         'totalorder_audit_differing_events{service="ledger"}': (0, "3x20"),
         'totalorder_audit_violations{audit="replicas"}': (0, "1x20"),
     },
+    "ReplicaDiverged": {'totalorder_subscription_service_state{id="a",state="differs"}': (0, "1x20")},
+    "ReplicaHeld": {'totalorder_subscription_service_state{id="a",state="held"}': (0, "1x20")},
+    "ReplicaWaiting": {'totalorder_subscription_service_state{id="a",state="waiting"}': (0, "1x20")},
+    "EventsKept": {
+        'totalorder_subscription_kept_events{id="a"}': (0, "2x20"),
+        'totalorder_subscription_service_state{id="a",state="serving"}': (1, "1x20"),
+        # A replica that is held, or waits, for under two minutes.
+        'totalorder_subscription_service_state{id="b",state="held"}': (0, "0x8 1x1 0x9"),
+        'totalorder_subscription_service_state{id="c",state="waiting"}': (0, "0x8 1x1 0x9"),
+    },
     "ProofBehind": {"totalorder_audit_proof_age_seconds": (60, "1000x20")},
     "RelayLagging": {"totalorder_relay_lag_seconds": (5, "60x20")},
     "RelayFilling": {"totalorder_relay_unconfirmed_ratio": (0.1, "0.6x20")},
@@ -106,6 +116,10 @@ MORE_CASES = [
         "PodPending",
         {'kube_pod_status_phase{phase="Pending",namespace="shop",pod="eu-export-bank-eu-5d8-x2"}': ("_", "1x20")},
     ),
+    ("ReplicaDiverged", {'totalorder_subscriber_service_state{id="a",state="differs"}': (0, "0x9 1x9")}),  # at once
+    ("ReplicaHeld", {'totalorder_subscriber_service_state{id="a",state="held"}': (0, "1x20")}),
+    ("ReplicaWaiting", {'totalorder_subscriber_service_state{id="a",state="waiting"}': (0, "1x20")}),
+    ("EventsKept", {'totalorder_subscriber_kept_events{id="a"}': (0, "2x20")}),
     ("ProcessMissing", {UP: (1, "stale")}),
     ("SubscriberSlow", LIVE_ONLY | CASES["SubscriberSlow"]),
     ("SamplesFarApart", LIVE_ONLY | {"totalorder_sampler_silent_partitions": ("_", "2x20")}),

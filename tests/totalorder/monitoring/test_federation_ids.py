@@ -18,6 +18,7 @@ from totalorder.monitoring.server import registry_of
 from totalorder.sites import consumer
 from totalorder.sites.admin import FederationAdmin
 from totalorder.sites.status import federation_ids
+from totalorder.subscriber.monitoring.condition import ServiceCondition
 
 LONG_S = 60
 
@@ -156,3 +157,13 @@ def test_the_remedy_for_a_reset_repeats_the_events(sites):
     assert refusal_of(sites.us.positions, "other", "reset") is None
     with sites.subscriber(start="earliest") as subscriber:
         assert subscriber.poll(LONG_S).site == "us"
+
+
+@pytest.mark.parametrize("waits_by", ["_rest", "poll"])
+def test_a_replica_reports_its_condition_within_two_seconds(sites, waits_by):
+    subscriber = sites.subscriber(home="eu")
+    for state, shown in (("waiting", "waiting_for_release"), ("held", "held"), ("serving", "ok")):
+        subscriber._source.condition = lambda state=state: ServiceCondition(state, "", 2)
+        getattr(subscriber, waits_by)(2)
+        assert sites.states(sites.eu) == [shown]
+    assert [problem.kind for problem in sites.status(sites.eu).problems] == ["events_kept"]

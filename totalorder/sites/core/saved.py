@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from totalorder.errors import SettingsError, StateError, WireError
+from totalorder.sequencer.wire.condition import ServiceCondition, decode_condition, encode_condition
 from totalorder.sequencer.wire.names import FEDERATION_PREFIX
 from totalorder.sequencer.wire.safe_json import number, parse_json, text
 from totalorder.sites.core.position import FederationPosition
@@ -65,6 +66,8 @@ class MergeProgress:
     stored: bool = False
     restart: int = 0
     reads: Mapping[str, SiteRead] = field(default_factory=dict)
+    condition: ServiceCondition | None = None
+    """What a service's replica reports to operators."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -106,6 +109,8 @@ def encode_saved(saved: Saved) -> bytes:
     if (progress := saved.progress) is not None:
         name = progress.position.federation
         found |= vars(progress) | {"position": str(progress.position), "reserved": dict(progress.reserved)}
+        if (condition := found.pop("condition")) is not None:
+            found["condition"] = encode_condition(condition)
         found["schedule"] = [
             {
                 "start": str(FederationPosition(name, phase.after_ms, 0, 0, 0, phase.starts)),
@@ -161,6 +166,7 @@ def _progress(found: Any) -> MergeProgress:
         stored=found["stored"] is True,
         restart=number(found["restart"]),
         reads={site: SiteRead._make(map(number, read)) for site, read in found.get("reads", {}).items()},
+        condition=decode_condition(found.get("condition")),
     )
 
 

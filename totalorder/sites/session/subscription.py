@@ -13,6 +13,7 @@ from dataclasses import replace
 from typing import Any, NamedTuple
 
 from totalorder.errors import BrokerUnavailable, Error, SettingsError, StateError
+from totalorder.sequencer.wire.condition import ServiceCondition
 from totalorder.sites.core import growth
 from totalorder.sites.core.items import Item
 from totalorder.sites.core.lane import Lane
@@ -27,6 +28,8 @@ from totalorder.sites.session.moving_home import MovingOwnership
 from totalorder.sites.session.ownership import FixedOwnership, Ownership
 from totalorder.sites.session.store import StoredPosition
 from totalorder.sites.session.stream import MergedStream
+from totalorder.subscriber.joining import current_joining
+from totalorder.subscriber.monitoring.condition import REPORT_S
 from totalorder.subscriber.monitoring.slow_saves import SlowSaves
 from totalorder.subscriber.options import Options
 
@@ -96,6 +99,8 @@ class Subscription:
         self._check_at = self._save_at = self._copy_at = self._retry_at = 0.0
         self._active_until = -math.inf
         self._slow_saves = SlowSaves()
+        self._joining = current_joining()
+        self._condition: ServiceCondition | None = None
         self._names, self._known_entries = tuple(options.topics or ()), 0
         """The topics as they were given, and the number of membership records that the file was compared with."""
 
@@ -125,6 +130,7 @@ class Subscription:
         former = self.ownership.take_over(topics, after=after, resumes=resumes, timeout_s=timeout_s)
         progress = None if former is None else former.progress
         position = self.stored.claim(self.ownership.process) if self.stored else None
+        self._joining.verify()
         self._schedule = (Phase(0, topics),)
         if former is not None and progress is not None:
             self._history = progress.history
@@ -133,6 +139,8 @@ class Subscription:
                 self._inherit(former, progress)
         if resumes and progress is not None:
             position, self._schedule = self._resume_from(progress, position), progress.schedule
+            if self._joining.topics:  # a service's restart must not end an alert before it knows its condition
+                self._condition = progress.condition
         elif not resumes or position is None:
             skipped = topics.keys() - self.ownership.claimed
             if resumes and (unknown := sorted(site for site in skipped if not self._directory.membership.is_new(site))):
@@ -146,6 +154,9 @@ class Subscription:
 
         position = self._position = self._with_new_sites(position, topics, progress if resumes else None)
         check_added_topics(self.stream, self.topics, topics)
+        if self.stored is not None and self._joining.topics:  # also their events between the check and this start
+            joining = self._directory.federation.topics_by_site(self._joining.topics)
+            self._schedule = growth.add_service_topics(self._schedule, joining)
         self.stream.begin(position, self._schedule)
         if resumes and self._passed_ms:
             self.stream.merge.pass_over(self._passed_ms)
@@ -469,7 +480,14 @@ class Subscription:
             stored=self.stored is not None,
             restart=self.restart,
             reads=self.stream.reads(),
+            condition=self._condition,
         )
+
+    def note_condition(self, condition: ServiceCondition | None) -> None:
+        """Put a service's condition into all later records, and make a save due if it has changed."""
+        if condition != self._condition:
+            self._condition = condition
+            self._save_at = min(self._save_at, self._links.now() + REPORT_S)
 
     def save(self) -> None:
         """Write the acknowledged position at the home, and wait for it."""

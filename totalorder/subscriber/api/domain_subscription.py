@@ -27,6 +27,7 @@ from totalorder.subscriber.joining import current_joining
 from totalorder.subscriber.live.events import LiveBatch, LiveEvent
 from totalorder.subscriber.live.subscribing import LiveSubscription
 from totalorder.subscriber.live_position import check_domain
+from totalorder.subscriber.monitoring.condition import no_condition
 from totalorder.subscriber.monitoring.metrics import Metrics
 from totalorder.subscriber.monitoring.monitor import named
 from totalorder.subscriber.monitoring.topic_checks import warn_of_unseen
@@ -162,6 +163,7 @@ class DomainSubscriptionSource(DomainSource, StandbySource):
             self._tracker.polls(is_idle=False)
         if self.selection is not None:
             self._skip_in_store(self.selection)
+        self._save_condition()
         self._delivery.tick()
         if self.is_draining and self._is_drained():
             self.is_stopped = True
@@ -216,7 +218,13 @@ class DomainSubscriptionSource(DomainSource, StandbySource):
         if self._live is not None:
             self._live.is_watched = self._tracker.is_watched
             self._live.follows_topics = self.session.subscription.selector.pattern is not None
+        self._save_condition()
         self._delivery.pump(timeout_s)
+
+    def _save_condition(self) -> None:
+        if self.condition is not no_condition:
+            self.session.note_condition(self.condition())
+            self.session.save_condition()
 
     def check_successor(self) -> None:
         """See SubscriptionSource."""
@@ -448,6 +456,8 @@ class DomainSubscriptionSource(DomainSource, StandbySource):
         if self._may_gain_topics and self.session.stored is not None:
             self.session.stored.may_advance = False
         try:
+            if self.condition is not no_condition:
+                self.session.note_condition(self.condition())
             if isinstance(failure, Interrupted | Defect):
                 self.transport.close()  # the last saved position remains valid
                 if self._live is not None:

@@ -14,6 +14,7 @@ from totalorder.subscriber.api.selection import Selection
 from totalorder.subscriber.batch import EventBatch
 from totalorder.subscriber.event import Event, Lost
 from totalorder.subscriber.live_position import LivePosition
+from totalorder.subscriber.monitoring.condition import ServiceCondition, no_condition
 from totalorder.subscriber.monitoring.metrics import Metrics
 from totalorder.subscriber.monitoring.monitor import News
 from totalorder.subscriber.options import Options
@@ -178,6 +179,8 @@ class SubscriptionSource(StreamSource):
     """Whether the errors of `sync` may name that event. A service's callers must learn nothing of it."""
     unfinished_s: Callable[[], float] = staticmethod(lambda: 0.0)
     """Returns for how many seconds that event has been the oldest, or 0. Safe in any thread."""
+    condition: Callable[[], ServiceCondition | None] = staticmethod(no_condition)
+    """Returns a service's condition, which polling, resting and `close` save. It must be cheap and thread-safe."""
 
     def pause(self, *, is_paused: bool) -> None:
         """Suspend or resume delivery."""

@@ -1,17 +1,13 @@
-"""The condition that a service's replica reports to operators, through its saved position and its metrics."""
+"""The hook through which a service's replica reports its condition, in its saved position and its metrics."""
 
-from typing import Literal, NamedTuple
+from totalorder.sequencer.wire.condition import ServiceCondition
+
+__all__ = ["REPORT_S", "ServiceCondition", "no_condition"]
+
+REPORT_S = 0.5
+"""A condition that keeps changing is saved at most this often."""
 
 
-class ServiceCondition(NamedTuple):
-    """Whether a replica applies events.
-
-    Attributes:
-        state: "waiting" means that it waits for a worker of another release.
-        detail: One sentence without user data, of up to 300 characters.
-        kept: The number of dropped events that the service keeps for an operator.
-    """
-
-    state: Literal["serving", "held", "waiting", "differs"]
-    detail: str
-    kept: int
+def no_condition() -> ServiceCondition | None:
+    """The default hook. While it is set, a service's saved position keeps the condition that it has."""
+    return None

@@ -4,6 +4,7 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from totalorder.errors import WireError
 from totalorder.kafka.transport import Partition, Record, Transport
+from totalorder.sequencer.wire.condition import ServiceCondition
 from totalorder.sequencer.wire.limits import MAX_COUNT
 from totalorder.sequencer.wire.position import (
     AcknowledgedProgress,
@@ -57,6 +58,8 @@ class KafkaPositionLog:
         """Whether to keep the records of previous processes, which extend their reservations until they see a grant."""
         self.skipped: frozenset[tuple[Source, int]] = frozenset()
         """See SavedPosition. `save` drops the events that the position has passed."""
+        self.condition: ServiceCondition | None = None
+        """See SavedPosition. Every record has it."""
         self._keys: set[bytes] = set()
         """The keys of the id's position records. Only the newest is needed, so `save` deletes the others."""
 
@@ -143,6 +146,7 @@ class KafkaPositionLog:
             group=group,
             closed=closed,
             skipped=self.skipped,
+            condition=self.condition,
         )
         self._transport.send(self.partition, saved.key, encode_saved(saved), headers=headers, timeout_s=timeout_s)
 

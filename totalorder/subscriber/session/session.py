@@ -11,6 +11,7 @@ from typing import Any
 
 from totalorder.errors import BrokerUnavailable, Error, EventsLost
 from totalorder.kafka.transport import Partition, Record, Transport
+from totalorder.sequencer.wire.condition import ServiceCondition
 from totalorder.sequencer.wire.control import Answer
 from totalorder.sequencer.wire.position import SavedPosition
 from totalorder.sequencer.wire.stamps import Source, StampedBatch
@@ -36,6 +37,7 @@ from totalorder.subscriber.fetch.losses import SKIP_REMEDY, without_order
 from totalorder.subscriber.fetch.ready_queue import lag_s
 from totalorder.subscriber.fetch.topic_names import topics_of
 from totalorder.subscriber.live_position import LivePosition
+from totalorder.subscriber.monitoring.condition import REPORT_S
 from totalorder.subscriber.monitoring.slow_saves import SlowSaves
 from totalorder.subscriber.monitoring.topic_checks import warn_of_retired
 from totalorder.subscriber.options import Options
@@ -116,6 +118,7 @@ class Session(StampedSession[DeliveryMachine]):
         """Set only until this process has its own delivery machine."""
 
         self._save_at = self._pump_at = 0.0
+        self._report_at = 0.0
         self._is_concurrent = self._has_unsaved = False
         self._ownership = OwnershipCheck(transport, options, self.pump, self._fetcher.given)
         self._pace = ReservationSizer(is_live=options.live)
@@ -667,6 +670,19 @@ class Session(StampedSession[DeliveryMachine]):
                 self._committer.save(self._reservations.next_g, always=always, timeout_s=timeout_s, carries=carries)
         finally:
             self._save_at = self._clock() + interval  # from the end, so that slow saves do not run back to back
+
+    def note_condition(self, condition: ServiceCondition | None) -> None:
+        """Put a service's condition into all later records."""
+        self._positions.condition = condition
+
+    def save_condition(self) -> None:
+        """Repeat the last record if the condition has changed. Unlike `save`, this does not need the store."""
+        positions = self._positions
+        if positions.last is None or positions.last.condition == positions.condition or self._clock() < self._report_at:
+            return
+        with suppress(BrokerUnavailable):  # a later call retries; poll enforces the outage timeout
+            self._committer.reserve(positions.reserved_g, TIMED_SEND_S)
+        self._report_at = self._clock() + REPORT_S
 
     def last_saved(self) -> SavedPosition | None:
         """Return the last position that this process has saved. Safe in any thread."""

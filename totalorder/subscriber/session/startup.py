@@ -527,6 +527,8 @@ class Takeover:
         committer.group = start.group.link
         if claim.saved is not None and self._options.start == "saved":
             self._positions.skipped = claim.saved.skipped
+            if self._joining.topics:  # a service's restart must not end an alert before it knows its condition
+                self._positions.condition = claim.saved.condition
 
         replaces_history = start.is_chosen and start.position is not None
         answers = self._history.without_former(claim.grant) if replaces_history else self._history.answers

@@ -7,6 +7,7 @@ from itertools import count
 from types import SimpleNamespace
 
 import pytest
+from federations.operated import Operated
 from live_delivery.domain import LiveSimulation
 from sim.audits import DuckAuditor, ask_all
 from sim.lineage import lineage_of
@@ -16,6 +17,7 @@ import totalorder as to
 from totalorder.kafka.transport import Partition
 from totalorder.sinks.schema import TABLES
 from totalorder.subscriber.joining import joining_at_stored_position
+from totalorder.testing import MemoryDomain
 from totalorder.testing.kafka import SimCrash
 
 
@@ -120,7 +122,8 @@ def test_a_topic_joins_after_the_id_has_been_idle(replica):
     assert replica.catch_up() == ["a1", "a2", "=ab", "b0", "b1", "b2"]
 
 
-def test_a_row_that_has_no_stamp_yet(tmp_path):
+@pytest.mark.parametrize("options", [{}, {"id": "copy", "initial": "stored:s"}])
+def test_a_row_that_has_no_stamp_yet(tmp_path, options):
     replica = Replica(tmp_path / "db", live=True)
     killed = replica.start()
     assert killed.poll(1) is None
@@ -128,7 +131,7 @@ def test_a_row_that_has_no_stamp_yet(tmp_path):
     replica.emit("b0", "=ab", "b1", "a1")
     assert replica.apply(killed)
     replica.running = True
-    assert replica.catch_up() == ["=ab", "b1", "a1"]
+    assert replica.catch_up(**options) == ["=ab", "b1", "a1"]
 
 
 def test_a_dump_of_a_replica_that_lacked_the_topic(replica):
@@ -241,3 +244,35 @@ def test_topics_come_and_go_across_kills(tmp_path, seed):
 
     assert replica.catch_up() == replica.expected()
     assert replica.violated_audits() == []
+
+
+def test_a_topic_joins_at_the_turn_of_a_standby(tmp_path):
+    def start(*topics):
+        where = {"domain": "shop", "bootstrap_servers": domain.bootstrap_servers}
+        with joining_at_stored_position(topics):
+            store = to.SqlitePositions(tmp_path / "db")
+            return to.Subscriber(topics, id="s", live=True, standby=True, positions=store, **where)
+
+    with MemoryDomain(["a", "b"], domain="shop") as domain:
+        for number, topic in enumerate("babab"):
+            domain.publish(topic, str(number).encode())
+        with start("a") as subscriber, closing(sqlite3.connect(tmp_path / "db")) as database, database:
+            database.execute("BEGIN")
+            subscriber.ack(subscriber.poll(60), within=database)
+        with start("a", "b") as subscriber:
+            assert [subscriber.poll(60).value for _ in range(3)] == [b"2", b"3", b"4"]
+
+
+def test_a_federation_misses_no_event_of_a_topic_that_was_empty_at_the_check(tmp_path, monkeypatch):
+    def start(*topics):
+        with joining_at_stored_position(topics):
+            service = sites.service("s", topics=topics, positions=to.SqlitePositions(tmp_path / "db"))
+        service.is_running = False
+        return service
+
+    sites = Operated()
+    start("a").stop()
+    check = "totalorder.sites.session.subscription.check_added_topics"
+    monkeypatch.setattr(check, lambda *_: sites.publish(sites.us, sites.eu, topic="b"))
+    subscriber = start("a", "b").consumer
+    assert [(event.site, event.topic) for event in iter(lambda: subscriber.poll(5), None)] == [("us", "b"), ("eu", "b")]

@@ -263,9 +263,8 @@ def _last_change_g(saved: AcknowledgedProgress) -> int:
 
 def _sets_after(saved: AcknowledgedProgress, changes: Sequence[Link], row_g: int) -> dict[int, set[str]]:
     """Return the sets that apply after `row_g`, each under its key in `AcknowledgedProgress.patterns`."""
-    if saved.pattern_g is not None:
-        first_g = saved.pattern_g
-    else:  # the key of the first set must precede all changes
+    first_g = saved.pattern_g
+    if first_g is None:  # the key of the first set must precede all changes
         first_g = min([row_g, *(change.g - 1 for change in changes)])
 
     sets = {first_g: set(saved.topics.values())}
