@@ -3,14 +3,17 @@
 import re
 import warnings
 from collections.abc import Iterable, Mapping, Sequence
+from copy import copy
 from dataclasses import dataclass
 from typing import Any
 
 from sqlalchemy import Connection, Inspector, inspect, text, types
 from sqlalchemy.exc import NoSuchTableError, SAWarning
+from sqlalchemy.schema import AddConstraint
 
 from totalorder.errors import Error, SettingsError
 from totalorder.service.rows.columns import Unsupported, codec_of
+from totalorder.service.rows.declarations import first_missing, is_created
 from totalorder.service.rows.tables import Field, Table, refusal
 
 _SQLITE_DIGITS = 15
@@ -103,6 +106,8 @@ def _rules(connection: Connection, inspector: Inspector, table: Table) -> Rules:
         raise SchemaBehind(f"The table {table.name} is missing", remedy=remedy) from None
     _check_columns(table, found, dialect)
     _check_key(table, inspector.get_pk_constraint(name, schema)["constrained_columns"])
+    if (missing := first_missing(connection, inspector, table)) is not None:
+        raise SchemaBehind(f"The table {table.name} lacks {missing}", remedy=_MIGRATE)
 
     qualified = connection.dialect.identifier_preparer.format_table(table.sql)
     names = {"name": name, "schema": schema, "qualified": qualified}
@@ -229,7 +234,14 @@ def _check_mysql(table: Table, columns: Sequence[Sequence[Any]]) -> None:
 
 def create_tables(connection: Connection, tables: Iterable[Table]) -> None:
     """Create the missing tables. On MariaDB, their texts compare exactly."""
-    for table in sorted(tables, key=lambda table: table.order):
-        if connection.dialect.name in ("mysql", "mariadb"):
-            table.sql.dialect_options[connection.dialect.name].setdefault("collate", _EXACT_COLLATION)
+    dialect = connection.dialect
+    inspector = inspect(connection)
+    missing = [table for table in tables if not inspector.has_table(table.sql.name, table.sql.schema)]
+    for table in sorted(missing, key=lambda table: table.order):
+        if dialect.name in ("mysql", "mariadb"):
+            table.sql.dialect_options[dialect.name].setdefault("collate", _EXACT_COLLATION)
         table.sql.create(connection, checkfirst=True)
+
+    for key in (key for table in missing for key in table.sql.foreign_key_constraints):
+        if key.use_alter and dialect.supports_alter and is_created(key, dialect.name):  # CREATE TABLE has omitted it
+            connection.execute(AddConstraint(copy(key)))  # it marks its argument to be omitted everywhere

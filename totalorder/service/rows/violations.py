@@ -1,6 +1,9 @@
 """Recognises the changes that a constraint or a trigger has refused."""
 
+import sqlite3
+from collections import Counter
 from collections.abc import Sequence
+from contextlib import closing
 from typing import Any
 
 from sqlalchemy import Connection
@@ -12,6 +15,8 @@ _RAISED_BY_TRIGGER = "P0001"
 _MYSQL_VIOLATIONS = (1644, 3819, 4025)
 """A trigger's SIGNAL, and a CHECK in MySQL and in MariaDB. Drivers do not report these as an IntegrityError."""
 _MISSING_VALUES = ("23502", 1048, 1364, "SQLITE_CONSTRAINT_NOTNULL")
+_OTHER_TYPES = (20, 3091)
+"""SQLITE_MISMATCH and SQLITE_CONSTRAINT_DATATYPE, which Python has no name for: a column has another type."""
 
 
 def refused() -> EventRejected:
@@ -22,7 +27,7 @@ def refused() -> EventRejected:
 def could_commit(connection: Connection) -> bool:
     """Return whether the deferred constraints hold now. PostgreSQL raises the violation instead."""
     if connection.dialect.name == "sqlite":
-        return connection.exec_driver_sql("PRAGMA foreign_key_check").first() is None
+        return not _has_new_orphans(connection)
 
     savepoint = connection.begin_nested()
     try:
@@ -32,19 +37,40 @@ def could_commit(connection: Connection) -> bool:
     return True
 
 
+def _has_new_orphans(connection: Connection) -> bool:
+    """SQLite's check covers the whole file, which may have older rows without a parent. Those do not fail a commit."""
+    orphans = Counter(map(tuple, connection.exec_driver_sql("PRAGMA foreign_key_check")))
+    if orphans and (path := connection.exec_driver_sql("SELECT file FROM pragma_database_list").scalar()):
+        with closing(sqlite3.connect(path)) as committed:
+            orphans -= Counter(committed.execute("PRAGMA foreign_key_check"))
+    return bool(orphans)
+
+
 def is_violation(error: BaseException) -> bool:
     """Return whether a constraint or a trigger has refused a change.
 
-    A missing value does not count. The model allows it, so this replica's schema is ahead of its code.
+    A missing value, another type and a missing partition do not count. The model allows the change, so the cause is
+    this replica's schema, and other replicas may accept it.
     """
     if not isinstance(error, DBAPIError):
         return False
     codes = _codes_of(error.orig)
     if any(code in _MISSING_VALUES for code in codes):
         return False
+    if getattr(error.orig, "sqlite_errorcode", None) in _OTHER_TYPES or _lacks_partition(error.orig):
+        return False
     state, number, _ = codes
     is_refusal = state == _RAISED_BY_TRIGGER or str(state).startswith("23") or number in _MYSQL_VIOLATIONS
     return is_refusal or isinstance(error, IntegrityError)
+
+
+def _lacks_partition(error: Any) -> bool:
+    """PostgreSQL gives this the code of a CHECK, without a constraint's name. So may a trigger, which does reject."""
+    first = next(iter(error.args), None)
+    source = (
+        first.get("R") if isinstance(first, dict) else getattr(getattr(error, "diag", None), "source_function", None)
+    )
+    return source in ("ExecFindPartition", "ExecPartitionCheckEmitError")
 
 
 def _codes_of(error: Any) -> Sequence[object]:
