@@ -4,7 +4,8 @@ A deserializer runs on the first access to `payload`, in the thread or event loo
 """
 
 import json as _json
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from traceback import walk_tb
 from typing import TYPE_CHECKING, Any, TypeVar, overload
 from urllib.parse import urlsplit
 
@@ -15,6 +16,8 @@ if TYPE_CHECKING:
     from confluent_kafka.serialization import SerializationContext
 
 P = TypeVar("P")
+_UNKNOWN_SCHEMA = 40403
+"""The registry's error code for an id that it does not have. A proxy's 404 has no such code."""
 
 
 def json(event: Event) -> Any:
@@ -88,6 +91,9 @@ def confluent(
     `payload` in a thread (`asyncio.to_thread`). Set a `timeout` on the SchemaRegistryClient, or it may wait forever. A
     null record value gives None. The extra `registry` installs everything that these deserializers need.
 
+    If the registry is unreachable or its response is invalid, the function raises ConnectionError, because the record
+    may be valid. A schema id that the registry reports as unknown raises confluent-kafka's own error.
+
     Args:
         deserializer: The confluent-kafka deserializer for record values.
         key: Whether to read the record's key instead of its value.
@@ -104,13 +110,46 @@ def confluent(
         try:
             return deserializer(event.key if key else event.value, context)
         except Exception as error:
-            if (registry := _registry_of(error)) is None:
-                raise
-            raise ConnectionError(
-                f"the schema registry at {registry} did not answer: {describe_error(error)}"
-            ) from error
+            if (registry := _registry_of(error)) is not None:
+                raise ConnectionError(
+                    f"the schema registry at {registry} did not answer: {describe_error(error)}"
+                ) from error
+            if is_registry_failure(error):
+                # As a cause, the ValueError of an HTML page would match `Retry(exclude=ValueError)`.
+                raise ConnectionError(f"the schema registry gave no valid response: {describe_error(error)}") from None
+            raise
 
     return read
+
+
+def is_registry_failure(error: BaseException) -> bool:
+    """Return whether a deserializer has failed because of its schema registry, rather than the record. Internal."""
+    return any(_is_from_registry_client(each) and not _is_unknown_schema(each) for each in _chain(error))
+
+
+def _chain(error: BaseException | None) -> Iterator[BaseException]:
+    seen = set()
+    while error is not None and id(error) not in seen:
+        seen.add(id(error))
+        yield error
+        error = error.__cause__ or error.__context__
+
+
+def _is_from_registry_client(error: BaseException) -> bool:
+    """The client lets errors of any class through, such as the JSONDecodeError for an HTML page."""
+    for frame, _ in walk_tb(error.__traceback__):
+        module = str(frame.f_globals.get("__name__"))
+        if not module.startswith("confluent_kafka.schema_registry."):
+            continue
+        # It takes any JSON object for a schema, which then fails in the deserializer.
+        has_empty_schema = getattr(frame.f_locals.get("schema"), "schema_str", "") is None
+        if has_empty_schema or module.endswith(".schema_registry_client"):
+            return True
+    return False
+
+
+def _is_unknown_schema(error: BaseException) -> bool:
+    return getattr(error, "error_code", None) == _UNKNOWN_SCHEMA
 
 
 def _registry_of(error: Exception) -> str | None:
