@@ -3,16 +3,14 @@
 from pathlib import Path
 from typing import Any
 
-from sqlalchemy import inspect
 from sqlalchemy.exc import SQLAlchemyError
 
 from totalorder.errors import SettingsError, StateError, StoreUnavailable
 from totalorder.service.comparison.channel import open_channel
 from totalorder.service.settings import Settings
+from totalorder.service.wholeness import COPY_WHOLE, check_whole
 from totalorder.service.worker.database import Database
 from totalorder.subscriber.event import describe_error
-
-_WHOLE = "Copy a replica's whole database, with the tables totalorder_*"
 
 
 def check_backup(name: str, topic: str, url: str, replica: str, **where: Any) -> str:
@@ -39,19 +37,20 @@ def _source_of(database: Database, name: str) -> str:
     try:
         with engine.connect() as connection:
             ids = sorted({replica for _, replica in database.replicas(connection)})
-            own = database.own.requests.name, database.own.counters.name
-            missing = [table for table in own if not inspect(connection).has_table(table)]
+            source = _only(ids, name)
+            check_whole(connection, database.own)
     except (SQLAlchemyError, OSError) as error:
         what = f"The database cannot be read: {describe_error(getattr(error, 'orig', error))}"
         raise StoreUnavailable(what, remedy="Check --database") from None
     finally:
         engine.dispose()
+    return source
 
+
+def _only(ids: list[str], name: str) -> str:
     if not ids:
-        raise StateError(f"Not a backup of {name!r}: the database has no position of that service", remedy=_WHOLE)
+        raise StateError(f"Not a backup of {name!r}: the database has no position of that service", remedy=COPY_WHOLE)
     if len(ids) > 1:
         what = f"Ambiguous backup: the database has the positions of {' and '.join(ids)}"
         raise StateError(what, remedy="In the copy, delete the row of totalorder_positions that is not in use")
-    if missing:
-        raise StateError(f"Backup is incomplete: it lacks {' and '.join(missing)}", remedy=_WHOLE)
     return ids[0]
