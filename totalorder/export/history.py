@@ -131,13 +131,13 @@ class Progress:
         """Returns the offset after the copied records of a source topic, or None if it has none since the seal."""
         return self.last.offset + 1 if self.last is not None and self.last.topic_id == topic_id else None
 
-    def copies(self, records: Iterable[Record], seals: int) -> list[Write]:
+    def copies(self, records: Iterable[Record], topic_id: str, seals: int) -> list[Write]:
         """Returns the copies of those of the site's next records that the home's topic lacks."""
         is_first = self.last is None or not self.last.topic_id
         writes = []
         for record in filter(is_local, records):
-            if record.offset >= (self.next_offset(record.topic_id) or 0):
-                mark = Mark(seals, record.topic_id, record.offset, is_first and not writes)
+            if record.offset >= (self.next_offset(topic_id) or 0):
+                mark = Mark(seals, topic_id, record.offset, is_first and not writes)
                 added = (SITE, self._site.encode()), mark.header
                 writes.append(Write(record.key, record.value, (*record.headers, *added)))
         return writes

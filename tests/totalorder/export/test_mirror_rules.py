@@ -10,12 +10,12 @@ from totalorder.subscriber.api.ordered_records import SITE
 SEALED, REJOINED = [Absence(10, NEVER)], [Absence(10, 20)]
 
 
-def source(*offsets, topic_id="one"):
-    return [Record("h", 0, offset, b"ledger", b"%d" % offset, (("own", b"x"),), 1, topic_id) for offset in offsets]
+def source(*offsets):
+    return [Record("h", 0, offset, b"ledger", b"%d" % offset, (("own", b"x"),), 1) for offset in offsets]
 
 
 def stored(write):
-    return Record("h", 0, 0, write.key, write.value, tuple(write.headers), 1, "one")
+    return Record("h", 0, 0, write.key, write.value, tuple(write.headers), 1)
 
 
 def after(*writes):
@@ -26,13 +26,13 @@ def after(*writes):
 
 
 def test_a_copy_is_unchanged_but_for_its_site_and_its_mark():
-    (copy,) = after().copies(source(3), 0)
+    (copy,) = after().copies(source(3), "one", 0)
     assert (copy.key, copy.value, copy.headers[:2]) == (b"ledger", b"3", (("own", b"x"), (SITE, b"us")))
 
 
 def test_neither_copies_nor_seal_records_are_mirrored():
-    writes = [*after().copies(source(3), 0), seal_record("us", 1), seal_record(None, 1)]
-    assert Progress("eu").copies(map(stored, writes), 0) == []
+    writes = [*after().copies(source(3), "one", 0), seal_record("us", 1), seal_record(None, 1)]
+    assert Progress("eu").copies(map(stored, writes), "one", 0) == []
 
 
 def test_only_another_sites_seal_record_names_a_site():
@@ -42,16 +42,16 @@ def test_only_another_sites_seal_record_names_a_site():
 
 
 def test_it_resumes_after_the_furthest_copy_of_the_same_topic():
-    copies = after().copies(source(0, 1, 2), 0)
-    progress = after(*copies, copies[1], *Progress("ap").copies(source(7), 0))
-    assert [copy.value for copy in progress.copies(source(1, 2, 3), 0)] == [b"3"]
+    copies = after().copies(source(0, 1, 2), "one", 0)
+    progress = after(*copies, copies[1], *Progress("ap").copies(source(7), "one", 0))
+    assert [copy.value for copy in progress.copies(source(1, 2, 3), "one", 0)] == [b"3"]
     assert (progress.next_offset("one"), progress.next_offset("recreated")) == (3, None)
-    assert len(progress.copies(source(0, topic_id="recreated"), 0)) == 1
+    assert len(progress.copies(source(0), "recreated", 0)) == 1
 
 
 @pytest.mark.parametrize(("absences", "then"), [(SEALED, "wait"), (REJOINED, "copy"), ([*REJOINED, *SEALED], "wait")])
 def test_a_seal_is_marked_once_even_if_the_site_has_rejoined_since(absences, then):
-    copies = after().copies(source(0), 0)
+    copies = after().copies(source(0), "one", 0)
     assert after(*copies).next_step([]) == "copy"
     assert after(*copies).next_step(absences) == "seal"
     progress = after(*copies, seal_record("us", len(absences)))
@@ -63,13 +63,13 @@ def test_an_export_waits_for_a_seal_that_only_another_one_knows():
 
 
 def test_a_late_copy_from_before_the_seal_is_forgotten_again():
-    assert after(seal_record("us", 1), *after().copies(source(5), 0)).next_step(SEALED) == "seal"
+    assert after(seal_record("us", 1), *after().copies(source(5), "one", 0)).next_step(SEALED) == "seal"
 
 
 def test_a_late_seal_record_makes_all_copies_since_the_rejoin_repeat():
     seal = seal_record("us", 1)
-    (first,) = after(seal).copies(source(5), 1)
-    (second,) = after(seal, first).copies(source(6), 1)
+    (first,) = after(seal).copies(source(5), "one", 1)
+    (second,) = after(seal, first).copies(source(6), "one", 1)
     assert after(seal, first, second).next_step(REJOINED) == "copy"
     assert after(seal, first, seal).next_offset("one") is None
     assert after(seal, first, seal, second).next_step(REJOINED) == "seal"

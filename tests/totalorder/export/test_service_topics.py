@@ -8,6 +8,7 @@ from waiting import LONG_PAUSE_S, wait_until
 import totalorder as to
 from totalorder.export.history import SEAL
 from totalorder.export.settings import ExportSettings
+from totalorder.kafka.kafka_python import clients
 from totalorder.kafka.service_topics import create_service_topics
 from totalorder.sites.federation import service_topics
 from totalorder.subscriber.api.ordered_records import SERVICE_MARK, SITE, TOPIC
@@ -133,3 +134,46 @@ def test_the_history_is_mirrored_through_restarts_a_seal_and_a_rejoin(regions):
     regions.expect("us", "eu", "e1", "e2", "e3")
     regions.expect("us", None, *before, "another order", "seal", "u5")
     regions.expect("eu", None, "e1", "e2", "e3")
+
+
+def test_a_catch_up_marks_a_seal_that_the_export_never_saw(regions):
+    regions.write("us", "history", "u1")
+    for site in ("eu", "us"):
+        regions.start(site)
+    regions.stop("us")
+    regions.cut_and_seal("us")
+    regions.expect("eu", "us", "u1", "seal")
+
+    regions.links["us"].heal()
+    regions.stop("eu")
+    for _ in range(2):
+        assert regions.call("us", "--catch-up-from", regions.peer("eu")) == 0
+    assert regions.history("us", None) == ["u1", "seal"]
+
+
+def test_two_exports_of_a_region_mirror_through_an_outage_and_a_recreated_topic(regions, caplog):
+    def wait_for(*values):
+        def has_all():
+            return [*dict.fromkeys(regions.history("eu", "us"))] == [*values]
+
+        wait_until(has_all, f"eu has {values[-1]}", bound_s=BOUND_S, pause_s=LONG_PAUSE_S)
+
+    regions.start("eu", id="second", to=f"{regions.name}.second")
+    regions.exports["second"] = regions.exports.pop("eu")
+    regions.start("eu")
+    values = [f"u{number}" for number in range(300)]
+    regions.write("us", "history", *values[:100])
+    wait_for(*values[:100])
+
+    regions.links["us"].cut()
+    regions.write("us", "history", *values[100:200])
+    wait_until(lambda: "cannot mirror the services' history of site 'us'" in caplog.text, "it warns", bound_s=BOUND_S)
+    regions.links["us"].heal()
+    wait_for(*values[:200])
+
+    topic = f"{regions.domain('us')}.history"
+    with clients.admin(regions.servers) as admin:
+        admin.delete_topics([topic])
+        wait_until(lambda: topic not in admin.list_topics(), "the topic is deleted")
+    regions.write("us", "history", *values[200:], *values[200:], *values[200:])
+    wait_for(*values)
