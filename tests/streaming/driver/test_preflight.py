@@ -482,3 +482,33 @@ def test_the_topic_that_was_probably_meant_is_named() -> None:
     with pytest.raises(PreflightFailed) as failed:
         preflight.check(settings(topics=("a", "xyz")), facts)
     assert "Topic does not exist: xyz. Create it, or remove it from the topics" in str(failed.value)
+
+
+def reading(given: Settings, name: str) -> CheckpointFacts:
+    """Returns a checkpoint that also reads this topic."""
+    checkpoint = begun(given)
+    return replace(checkpoint, record=checkpoint.record.admitting({name: "id"}))
+
+
+def test_the_topic_of_services_needs_no_setting_and_starts_at_its_first_record() -> None:
+    given = settings(starting_offsets="latest")
+    found = {**events(), "d.services": topic("id", latest=4)}
+    assert problems(given, {**own(given), **found}, reading(given, "d.services")) == ""
+    assert first_topics(given, found)[-1] == EventTopic(name="d.services", topic_id="id")
+
+
+def test_an_applications_topic_with_the_name_of_services_stops_the_job() -> None:
+    given = settings(topics=(), topic_pattern=".*")
+    found = {**own(given), **events(), "d.services": topic("id", parts=2)}
+    assert "but it has 2 partitions" in problems(given, found, reading(given, "d.services"))
+    assert "Remove it from the topics" in problems(settings(topics=("d.services",)), {"d.services": topic("id")})
+
+    facts = Facts(topics=found, checkpoint=begun(given), written=NOTHING, claim=None)
+    assert preflight.validate_selected(given, facts) == ((), {})
+
+
+def test_an_applications_history_is_read_only_if_the_checkpoint_has_it() -> None:
+    given = settings(topics=("a", "b", "d.history"))
+    found = {**own(given), **events(), "d.history": topic("id")}
+    assert problems(given, found, reading(given, "d.history")) == ""
+    assert "d.history cannot be an event topic" in problems(given, found, begun(given))
