@@ -340,7 +340,7 @@ class DomainSubscriptionSource(DomainSource, StandbySource):
 
     def choose(self, topics: Iterable[str] | None, pattern: str | None) -> TopicFilter:
         """See SubscriptionSource."""
-        return checked_choice("a Subscriber", topics, pattern)
+        return checked_choice("a Subscriber", topics, pattern, self.options.domain)
 
     def subscribe(self, choice: TopicFilter) -> None:
         """See SubscriptionSource."""
