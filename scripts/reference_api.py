@@ -75,6 +75,7 @@ The signatures use these type names:
 | `Ints` | A NumPy array of int64 |
 """
 _INTERNAL_METHODS = {
+    "payloads": {"is_registry_failure"},
     "EventBatch": {"__init__", "with_deserializer"},
     "KafkaPositions": {"claim", "reset"},
     "KafkaTransaction": {"__init__"},

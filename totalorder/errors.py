@@ -199,6 +199,10 @@ class RequestUnknown(Error):
     """`Service.result` has found no request with this id. None has taken effect, or its id has expired."""
 
 
+class ReplicaDiffers(Error):
+    """A service's replica has committed other results than the others, and serves nothing until it is replaced."""
+
+
 class OutcomeUnknown(Error):
     """`Service.submit` has no result yet, and the request may still take effect. Repeat it with the same id.
 

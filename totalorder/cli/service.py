@@ -1,7 +1,8 @@
 """`totalorder service`: the commands for the replicas of a Service."""
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import asdict
+from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -43,13 +44,28 @@ _RESUME_HELP = """Let the replicas publish their follow-up events again, after t
 The next one that is published has the number N + 1. A lower N repeats events, and a higher one skips some. In several
 regions, give the domain and the brokers of the output_site.
 """
-_NO_RESPONSE = (
-    "A replica responds only if it runs with this `own_topic`, has caught up and is not held. See "
-    "docs/operations/replicas.md"
-)
+_FAIL_HELP = """Fail the event or timer at which a handler's error holds the replicas.
+
+Every replica drops it, keeps it for `service kept`, and continues. The exit code is 0 only if none is still held there.
+"""
+_TRUST_HELP = """Declare that a replica which has stopped as differing is the right one.
+
+It serves again, and the replicas that it differs from stop for good. Replace them with its backups.
+"""
+_KEPT_HELP = "List the events and timers that a service has dropped and kept, the oldest first."
+_RETRY_HELP = """Apply kept events again, as new events at the end of the order.
+
+Only this service gets them, and each at most once. One that is dropped again is kept under a new id.
+"""
+_DROP_HELP = "Delete kept events on every replica."
+_NO_RESPONSE = "A replica responds only if it runs, has caught up and is not held. See docs/operations/replicas.md"
+_SHOWN_BYTES = 100
 
 Name = Annotated[str, typer.Argument(metavar="NAME", help="The service's name.")]
-Topic = Annotated[str, typer.Option("--topic", metavar="TOPIC", help="The service's own_topic.")]
+Ids = Annotated[list[str], typer.Argument(metavar="ID…", help="Ids that `service kept` has listed.")]
+Topic = Annotated[
+    str | None, typer.Option("--topic", metavar="TOPIC", help="The service's own_topic, while a replica runs 0.11.0.")
+]
 Timeout = Annotated[
     float, typer.Option("--timeout", min=0.1, metavar="SECONDS", help="Give up on a replica that is silent this long.")
 ]
@@ -69,12 +85,17 @@ def register(app: typer.Typer) -> None:
     group.command("check-backup", help=_CHECK_HELP)(check_backup)
     group.command("switch", help=_SWITCH_HELP)(switch)
     group.command("resume-outputs", help=_RESUME_HELP)(resume_outputs)
-    app.add_typer(group, name="service", help="Compare, add or upgrade the replicas of a service.")
+    group.command("fail", help=_FAIL_HELP)(fail)
+    group.command("trust", help=_TRUST_HELP)(trust)
+    group.command("kept", help=_KEPT_HELP)(kept)
+    group.command("retry", help=_RETRY_HELP)(_releasing("retry"))
+    group.command("drop", help=_DROP_HELP)(_releasing("drop"))
+    app.add_typer(group, name="service", help="Compare, add, repair or upgrade the replicas of a service.")
 
 
 def compare(
     name: Name,
-    topic: Topic,
+    topic: Topic = None,
     replicas: Annotated[
         str, typer.Option("--replicas", metavar="ID,…", show_default=False, help="Compare only these subscriber ids.")
     ] = "",
@@ -109,9 +130,9 @@ def compare(
 
 def check_backup(
     name: Name,
-    topic: Topic,
     database: Annotated[str, typer.Option("--database", metavar="URL", help="The copy, as a SQLAlchemy URL.")],
     replica: Annotated[str, typer.Option("--replica", metavar="NAME", help="The new replica's name, such as us.")],
+    topic: Topic = None,
     federation: Federation = None,
     domain: Domain = DEFAULT_DOMAIN,
     bootstrap_servers: BootstrapServers = DEFAULT_BOOTSTRAP_SERVERS,
@@ -132,8 +153,8 @@ def check_backup(
 
 def switch(
     name: Name,
-    topic: Topic,
     rules: Annotated[int, typer.Option("--to", min=1, metavar="N", help="The number of the new rules.")],
+    topic: Topic = None,
     force: Annotated[
         bool, typer.Option("--force", help="Switch although some replicas are silent or lack the code. They then wait.")
     ] = False,
@@ -182,6 +203,90 @@ def resume_outputs(
         print(json_line({"number": after, "earlier": earlier.number}))
     else:
         print(f"The outputs of {name} continue after number {after}. The progress was {earlier.number}.")
+
+
+def fail(
+    name: Name,
+    timeout_s: Timeout = 30.0,
+    federation: Federation = None,
+    home: Home = None,
+    domain: Domain = DEFAULT_DOMAIN,
+    bootstrap_servers: BootstrapServers = DEFAULT_BOOTSTRAP_SERVERS,
+    kafka: Kafka = None,
+) -> None:
+    """Publishes a verdict, and prints whether the replicas have continued."""
+    where = source_of(federation, domain, bootstrap_servers, kafka_settings(kafka))
+
+    from totalorder.service.history import commands
+
+    with notice_if_slow(f"Waiting for the replicas of {name} …"):
+        failure, held = commands.fail(name, timeout_s=timeout_s, home=home, **where)
+
+    if not held:
+        _print([f"Failed {failure.label}. It is kept as {failure.id:016x}, and the replicas continue."])
+        return
+    _print([f"Published a verdict for {failure.label}, but these replicas are still held there: {', '.join(held)}."])
+    print("A verdict does not count if another replica has applied the event. Then fix the cause on these.")
+    raise typer.Exit(1)
+
+
+def trust(
+    name: Name,
+    replica: Annotated[str, typer.Option("--replica", metavar="ID", help="Its subscriber id, such as ledger.eu.")],
+    timeout_s: Timeout = 30.0,
+    federation: Federation = None,
+    home: Home = None,
+    domain: Domain = DEFAULT_DOMAIN,
+    bootstrap_servers: BootstrapServers = DEFAULT_BOOTSTRAP_SERVERS,
+    kafka: Kafka = None,
+) -> None:
+    """Reverses a dispute."""
+    where = source_of(federation, domain, bootstrap_servers, kafka_settings(kafka))
+
+    from totalorder.service.history import commands
+
+    with notice_if_slow(f"Waiting for {replica} …"):
+        serves = commands.trust(name, replica, timeout_s=timeout_s, home=home, **where)
+    _print([f"{replica} serves again." if serves else f"Published the decision, but {replica} has not confirmed it."])
+    raise typer.Exit(0 if serves else 1)
+
+
+def kept(
+    name: Name,
+    database: Annotated[str, typer.Option("--database", metavar="URL", help="A replica's, as a SQLAlchemy URL.")],
+    as_json: Json = False,
+) -> None:
+    """Prints a line for each kept event."""
+    from totalorder.service.history import commands
+
+    for row in commands.kept_events(name, database):
+        key, value = row.pop("record_key"), row.pop("record_value")
+        if as_json:
+            print(json_line(row | json_bytes("key", key) | json_bytes("value", value)))
+            continue
+        when = datetime.fromtimestamp(min(max(row["time_ms"], 0) // 1000, 1 << 37), UTC)
+        _print([f"{row['id']}  {when:%FT%TZ}  {row['topic']}  {row['kind']}: {row['reason']}"])
+        print(f"  {'null' if value is None else printable(value[:_SHOWN_BYTES])}")
+
+
+def _releasing(kind: str) -> Callable[..., None]:
+    def release(
+        name: Name,
+        ids: Ids,
+        federation: Federation = None,
+        home: Home = None,
+        domain: Domain = DEFAULT_DOMAIN,
+        bootstrap_servers: BootstrapServers = DEFAULT_BOOTSTRAP_SERVERS,
+        kafka: Kafka = None,
+    ) -> None:
+        where = source_of(federation, domain, bootstrap_servers, kafka_settings(kafka))
+
+        from totalorder.service.history import commands
+
+        commands.release_kept(name, kind, ids, home=home, **where)
+        print(f"Published a {kind} for each id. An id that is not kept has no effect.")
+
+    return release
 
 
 def _object(report: "Report") -> dict[str, object]:

@@ -134,7 +134,7 @@ class Progress:
     def copies(self, records: Iterable[Record], topic_id: str, seals: int) -> list[Write]:
         """Returns the copies of those of the site's next records that the home's topic lacks."""
         is_first = self.last is None or not self.last.topic_id
-        writes = []
+        writes: list[Write] = []
         for record in filter(is_local, records):
             if record.offset >= (self.next_offset(topic_id) or 0):
                 mark = Mark(seals, topic_id, record.offset, is_first and not writes)

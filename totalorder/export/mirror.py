@@ -34,6 +34,7 @@ _SEALED_SEARCH = 16 * _WINDOW
 """Beyond so many records, it is cheaper to repeat the seal record of a site that is still sealed."""
 _SKEW_MS = 600_000
 """How far a seal's slice time may be ahead of the broker's time of its seal record."""
+_MAX_POLLS = 16
 _SMALL_BYTES = 8 << 10
 _MAX_RECORD_BYTES = 8 << 20
 
@@ -85,6 +86,15 @@ class _History(ExitStack):
         """Returns the offset of the first record from this time on, or else an end offset before any such record."""
         end = self.offsets().stop
         return self.transport.offsets_at([self.at], max(0, time_ms)).get(self.at, end)
+
+    def poll(self) -> list[Record]:
+        """Waits for records, and adds those that have arrived too. One poll of the transport returns only 16 KiB."""
+        records = self.transport.poll(_POLL_S)
+        for _ in range(_MAX_POLLS if records else 0):
+            if not (more := self.transport.poll(0)):
+                break
+            records += more
+        return records
 
     def forwards(self, start: int | None) -> Iterator[Record]:
         return records_of(self.transport, self.at, start)
@@ -278,7 +288,7 @@ class _SiteMirror:
         restarts = progress.restarts
         source.transport.read(source.at, max(start, offsets.start))
         while not self._closed.is_set():
-            records = source.transport.poll(_POLL_S)
+            records = source.poll()
             target.read_news()
             absences = self._absences()
             if (len(absences), progress.restarts, progress.next_step(absences)) != (seals, restarts, "copy"):

@@ -7,33 +7,39 @@
    dry runs affect only speed.
 4. Write the changes, timers and outputs, and add the events' digests to the replica's sum.
 
-A rejection drops the event's changes. Any other error raises EventFailed, and the caller rolls back.
+A rejection drops the event's changes, and so does a verdict. Any other error raises EventFailed, and the caller rolls
+back.
 """
 
 import gc
 import sys
 import time
+from abc import abstractmethod
 from array import array
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
 from itertools import compress
-from typing import Any, NoReturn
+from typing import Any, NamedTuple, NoReturn
 
 import numpy as np
 
 from totalorder.errors import EventRejected
+from totalorder.service import kept
 from totalorder.service.digests import mix, of_event, of_rejection, of_value
 from totalorder.service.handlers import LAZY_RESULTS, Handler, encode_result, rejection_of
+from totalorder.service.history.records import Topics
+from totalorder.service.history.sums import Keys
 from totalorder.service.outbox import Outbox
-from totalorder.service.own_tables import DIGEST, LAST_ID, RULES, Counters
+from totalorder.service.own_tables import DIGEST, LAST_EVENT, LAST_ID, RULES, Counters, masked_key
 from totalorder.service.program import Program
 from totalorder.service.requests import Request, RequestLog, digest_of, outcome_of, request_in
+from totalorder.service.rows.columns import WrongType
 from totalorder.service.rows.plain import constructing
 from totalorder.service.rows.tables import Stored
 from totalorder.service.rows.workspace import Change, Rows, Workspace
 from totalorder.service.state import Effect, Interrupt, Run, State
-from totalorder.service.timers import TimerLog, next_due_ms
+from totalorder.service.timers import TimerLog
 from totalorder.subscriber.batch import EventBatch
 from totalorder.subscriber.event import Event
 from totalorder.subscriber.monitoring.tracing import TRACING_MODULE, handler_span
@@ -49,16 +55,40 @@ _DRY_RUNS_PER_QUERY = 30
 """They cost about the same."""
 
 
-class EventFailed(Exception):
-    """The event at `index` has failed, and the transaction must roll back. The cause is the error."""
+class Facts(NamedTuple):
+    """What the history says about the events of a batch.
 
-    def __init__(self, index: int) -> None:
+    Attributes:
+        topics: The topics that are in force before them.
+        verdicts: The ids of the events and timers that fail.
+        old_before_ms: An event with an earlier timestamp has the outcome that 0.11.0 has given it.
+    """
+
+    topics: Topics
+    keys: Keys
+    verdicts: Collection[int]
+    old_before_ms: int
+
+
+class EventFailed(Exception):
+    """The event at `index` has failed, and the transaction must roll back. The cause is the error.
+
+    Attributes:
+        id: The id by which a verdict can fail the event or its timer, or None if no verdict would help.
+        timer: The name of that timer.
+        is_alone: Whether the event can fail without an operator, because its sender learns of that.
+    """
+
+    def __init__(self, index: int, id: int | None = None, timer: str = "", *, is_alone: bool = False) -> None:  # noqa: A002
         super().__init__(index)
         self.index = index
+        self.id = id
+        self.timer = timer
+        self.is_alone = is_alone
 
 
 class Batch(Run):
-    """One attempt at some events. `max_timers` is the size of a tick's parts.
+    """One attempt at some events.
 
     Attributes:
         index: The event whose handler runs.
@@ -67,12 +97,16 @@ class Batch(Run):
         is_quick: Whether twice as many events would have fitted into the time.
         next_due_ms: If `timers.is_used`, the time of the first timer after the batch, if there is one.
         own_tick_ms: The time of the last tick that this replica has published and the batch has applied, or 0.
+        topics: The topics that are in force. A change ends the batch.
+        failed: The ids of the verdicts that were applied.
         sums: The replica's sum of digests before the batch, and after each applied event. Empty without digests.
     """
 
-    def __init__(self, program: Program, workspace: Workspace, events: EventBatch[Event], max_timers: int) -> None:
+    def __init__(self, program: Program, workspace: Workspace, events: EventBatch[Event], facts: Facts) -> None:
         self._program = program
-        self._max_timers = max_timers
+        self.facts = facts
+        self.topics = facts.topics
+        self._handlers = {topic: each for topic, each in program.handlers.items() if topic in facts.topics.handled}
         self._workspace = workspace
         self._events = events
         self._state = State(workspace, self)
@@ -82,10 +116,12 @@ class Batch(Run):
         self.is_quick = False
         self.next_due_ms: int | None = None
         self.own_tick_ms = 0
+        self.failed: list[int] = []
         self.sums = array("I")
 
         self.counters = Counters(workspace, program.own)
         self.timers = TimerLog(workspace, program.own.timers, self.counters)
+        self.kept = kept.KeptLog(workspace, program.own.kept, self.counters)
         self._outbox = Outbox(workspace, program.own.outbox, self.counters)
         self._has_digests = program.settings.digests
         self._digests = [0] * len(events)
@@ -102,6 +138,8 @@ class Batch(Run):
         }
         self._log: RequestLog | None = None
         self._built: Sequence[Event] = ()
+        self._has_deadlines = False
+        """Whether timers may fire before an event."""
 
         self._is_interrupted = False
         self._failure: Exception | None = None
@@ -129,17 +167,17 @@ class Batch(Run):
         self._log = self._log or RequestLog(self._workspace, self._program.own, self.counters, ())
         self._log.note_tick(self.time_ms())
 
-    def apply(self, first_rejection: EventRejected | None = None) -> int:
+    def apply(self, refusals: int = 0) -> int:
         """Apply and write a prefix of the events, and return its length. Raises EventFailed or the database's error.
 
-        `first_rejection` rejects the first event, whose changes the database has refused.
+        `refusals` is how often the database has refused the changes of the first event, which is then the only one.
         """
         self._check_rules(self.rules())
         is_pure = not any(handler.deserializer for handler in self._program.handlers.values())
         with _without_collections() if is_pure and len(self._topics) > _MANY else nullcontext():
             payloads = self._parse_all()
-        if first_rejection is not None:
-            self._reject_first(payloads, first_rejection)
+        if refusals:
+            self._note_refusals(payloads, refusals)
         self._prefetch(payloads)
 
         classes = {model: table.row_class for model, table in self._workspace.tables.items()}
@@ -152,15 +190,15 @@ class Batch(Run):
         if (lack := self._program.lack_of_rules(wanted)) is not None:
             raise EventFailed(self.index) from lack
 
-    def _reject_first(self, payloads: list[Any], rejection: EventRejected) -> None:
-        payloads[0] = rejection
+    def _key(self, index: int) -> int:
+        return int(self.facts.keys[index])
 
     def _write(self, count: int) -> None:
         if self._has_digests:
             self._add_digests(count)
         if self.timers.is_used:
-            self.timers.write()
-            self.next_due_ms = next_due_ms(self._workspace.connection, self._program.own.timers)
+            self.next_due_ms = self.timers.find_first()
+        self.kept.write()
         self._outbox.write()
         self.counters.put()
         self._workspace.flush()
@@ -169,10 +207,11 @@ class Batch(Run):
 
     def _add_digests(self, count: int) -> None:
         for index, rejection in self.rejections.items():
-            self._digests[index] = of_rejection(rejection.kind)
+            self._digests[index] += digest_of_rejection(rejection)
         sums = np.array([self.counters.values[DIGEST], *self._digests[:count]], np.int64).cumsum()
         self.sums.frombytes(sums.astype(np.uintc).tobytes())  # modulo 2**32
         self.counters.values[DIGEST] = self.sums[-1]
+        self.counters.values[LAST_EVENT] = masked_key(self._key(count - 1), self.sums[-1])
 
     # --- payloads -----------------------------------------------------------------------------------------------------
 
@@ -184,27 +223,22 @@ class Batch(Run):
                 payloads.append(self._parse(index))
             except Exception as error:
                 if index == 0:
-                    raise EventFailed(0) from error
+                    raise EventFailed(0, self._key(0) if self._topics[0] in self._handlers else None) from error
                 break
         return payloads
 
     def _parse(self, index: int) -> Any:
-        handler = self._program.handlers.get(self._topics[index])
+        handler = self._handlers.get(self._topics[index])
         if handler is None:
             return self._parse_other(index)
-        try:
-            if handler.deserializer is not None:
-                return handler.deserializer(self._event_at(index))
-            value = self._values[index]
-            return handler.parse_tombstone() if value is None else handler.parse(value)
-        except Exception as error:
-            if (rejection := handler.malformed(error)) is None:
-                raise
-            return rejection
-
-    def _parse_other(self, index: int) -> Any:  # noqa: ARG002
-        """Return the payload of an event without a handler. None is one that an export has copied for others."""
-        return None
+        if self.facts.verdicts and self._key(index) in self.facts.verdicts:
+            return kept.failed()
+        if handler.deserializer is None and (value := self._values[index]) is not None:
+            try:
+                return handler.parse(value)  # this way builds no Event
+            except Exception:  # noqa: S110 - the next line judges the error
+                pass
+        return handler.payload_of(self._event_at(index))
 
     def _event_at(self, index: int) -> Event:
         self._built = self._built or list(self._events)
@@ -223,20 +257,24 @@ class Batch(Run):
     # --- the real run -------------------------------------------------------------------------------------------------
 
     def _call_handlers(self, payloads: list[Any]) -> int:
-        handlers, topics, requests = self._program.handlers, self._topics, self._requests
+        handlers, topics, requests = self._handlers, self._topics, self._requests
         workspace, misses = self._workspace, self._misses
         call = self._call_traced if _is_tracing() else self._call
         deadline = time.monotonic() + MAX_S
 
         for index, payload in enumerate(payloads):
             self.index = index
-            if (handler := handlers.get(topics[index])) is None:
+            handler = handlers.get(topics[index])
+            if self._has_deadlines and handler is not None and self.time_ms() >= self.timers.first_due_ms:
+                self._fire_overdue()
+
+            if handler is None:
                 self._apply_other(payload)
             elif index in requests:
                 self._apply_request(call, handler, payload, requests[index])
             elif (rejection := call(handler, payload, False)) is not None:
                 assert isinstance(rejection, EventRejected), "only a request has a result"
-                self.rejections[index] = rejection
+                self._reject(rejection)
 
             if workspace.must_commit:
                 return index + 1
@@ -254,8 +292,15 @@ class Batch(Run):
         self.is_quick = deadline - time.monotonic() > MAX_S / 2
         return len(payloads)
 
-    def _apply_other(self, payload: Any) -> None:
-        """Apply a result of `_parse_other`."""
+    def _reject(self, rejection: EventRejected) -> None:
+        """Reject an event whose sender does not learn of that."""
+        index = self.index
+        self.rejections[index] = rejection
+        if rejection.kind == kept.FAILED:
+            self.failed.append(self._key(index))
+        if rejection.kind in kept.KINDS:
+            record = self._topics[index], self._values[index], self._events.key[index], self._events.headers[index]
+            self.kept.add(self._key(index), rejection, self.time_ms(), *record)
 
     def _apply_request(
         self,
@@ -266,7 +311,7 @@ class Batch(Run):
     ) -> None:
         index = self.index
         if isinstance(request, EventRejected):
-            self.rejections[index] = request
+            self._reject(request)
             return
 
         assert self._log is not None, "the batch has a request"
@@ -274,6 +319,8 @@ class Batch(Run):
         if (first := self._log.find(request, self.time_ms())) is None:
             outcome = call(handler, payload, True)
             self._log.record(request, digest, self.time_ms(), outcome)
+            if isinstance(outcome, EventRejected) and outcome.kind == kept.FAILED:
+                self._reject(outcome)
         else:
             outcome = outcome_of(first, digest, request.value_digest)
             self._log.answered.append(first)
@@ -298,11 +345,8 @@ class Batch(Run):
             changes = state._changes()
         except Interrupt:
             pass
-        except handler.rejects as error:
-            outcome = rejection_of(error)
         except Exception as error:
-            if self._failure is None:
-                raise EventFailed(self.index) from error
+            outcome = self._rejection_for(handler, error, has_caller=has_caller)
 
         if self._failure is not None:
             raise self._failure
@@ -313,6 +357,16 @@ class Batch(Run):
                 self._keep(state._effects)
         state._end(changes)
         return outcome
+
+    def _rejection_for(self, handler: Handler, error: Exception, *, has_caller: bool) -> EventRejected | None:
+        if isinstance(error, WrongType) and self.time_ms() < self.facts.old_before_ms:
+            return error.rejection
+        if isinstance(error, handler.rejects):
+            return rejection_of(error)
+        if self._failure is None:
+            is_alone = has_caller and not isinstance(error, MemoryError)
+            raise EventFailed(self.index, self._key(self.index), is_alone=is_alone) from error
+        return None
 
     def _keep(self, effects: Sequence[Effect]) -> None:
         """Take over the outputs and the timers of a handler that has returned."""
@@ -338,6 +392,24 @@ class Batch(Run):
             if isinstance(outcome, EventRejected):
                 span.set_attribute("totalorder.rejection", outcome.kind)
         return outcome
+
+    # --- messages and timers ------------------------------------------------------------------------------------------
+
+    @abstractmethod
+    def _parse_other(self, index: int) -> Any:
+        """Return the payload of an event without a handler."""
+
+    @abstractmethod
+    def _apply_other(self, payload: Any) -> None:
+        """Apply a result of `_parse_other`."""
+
+    @abstractmethod
+    def _fire_overdue(self) -> None:
+        """Fire the timers whose time has passed before the current event."""
+
+    @abstractmethod
+    def _note_refusals(self, payloads: list[Any], refusals: int) -> None:
+        """Reject what the database has refused: the first event, or a timer that fires at it."""
 
     # --- dry runs -----------------------------------------------------------------------------------------------------
 
@@ -379,7 +451,7 @@ class Batch(Run):
             self.index, self._is_interrupted = index, False
             missed = len(self._misses)
             try:
-                handler = self._program.handlers.get(self._topics[index])
+                handler = self._handlers.get(self._topics[index])
                 if handler is not None and not isinstance(payload := self._parse(index), EventRejected):
                     handler.function(payload, self._state)
             except (Exception, Interrupt):  # noqa: S110 - the real run decides
@@ -436,6 +508,11 @@ class Batch(Run):
         self._is_interrupted = True
         self._failure = self._failure or error
         raise Interrupt
+
+
+def digest_of_rejection(rejection: EventRejected) -> int:
+    """A failure counts like a violation, because that is what 0.11.0 has made of a value of the wrong type."""
+    return of_rejection("ConstraintViolated" if rejection.kind == kept.FAILED else rejection.kind)
 
 
 @contextmanager

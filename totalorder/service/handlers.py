@@ -4,7 +4,7 @@ import inspect
 import struct
 import sys
 import typing
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
@@ -17,6 +17,7 @@ from totalorder.errors import Error, EventRejected, SettingsError
 from totalorder.service import schemas
 from totalorder.service.values import Reading, ValueChanged, check_own_reading, checked_json, is_struct, secret_in
 from totalorder.subscriber.event import Event
+from totalorder.subscriber.payloads import is_registry_failure
 
 MAX_RESULT_BYTES = 65_535
 MAX_REASON_CHARS = 1_000
@@ -24,6 +25,7 @@ LAZY_RESULTS = frozenset((CoroutineType, AsyncGeneratorType, GeneratorType))
 """The types of what a function returns before it has run. See `Handler.check_has_run`."""
 _MALFORMED = "MalformedPayload"
 _PLAIN_FUNCTION = "Define it with `def`, and without `yield`. It does no I/O, because it may run several times"
+_LIBRARIES = frozenset((*sys.stdlib_module_names, "msgspec", "pydantic", "pydantic_core", "sqlalchemy"))
 _PARSER_ERRORS = (ValueError, RecursionError, EOFError, struct.error)
 _PARSER_ERROR_NAMES = frozenset((
     *("DecodeError", "ValidationError", "SerializationError"),
@@ -59,7 +61,7 @@ class Handler:
         self._takes_tombstones = not is_timer and payload_type == bytes | None
         self._is_raw = deserializer is None and (payload_type is bytes or self._takes_tombstones)
         self._is_json = deserializer is None and not self._is_raw
-        self._classes = tuple(_classes_in(payload_type))
+        self.classes = tuple(_classes_in(payload_type))
         self.parse: Callable[[bytes], Any] = self._parser(payload_type) if self._is_json else bytes
         """From a record's value to its payload, if there is no deserializer. `malformed` judges its errors."""
         self._parse_result = self._parser(result_type, is_result=not is_timer)
@@ -100,6 +102,17 @@ class Handler:
             raise SettingsError(refusal.what, remedy=refusal.remedy)
         return schemas.reader_of_own_json(adapter)
 
+    def payload_of(self, event: Event) -> Any:
+        """Return an event's payload, or its rejection. Raises the errors that `malformed` does not judge."""
+        try:
+            if self.deserializer is not None:
+                return self.deserializer(event)
+            return self.parse_tombstone() if event.value is None else self.parse(event.value)
+        except Exception as error:
+            if (rejection := self.malformed(error)) is None:
+                raise
+            return rejection
+
     def parse_tombstone(self) -> Any:
         """Return the payload of a record without a value. It has the errors of `parse`."""
         if self._is_json:
@@ -113,6 +126,8 @@ class Handler:
 
     def malformed(self, error: Exception) -> EventRejected | None:
         """Return the rejection for a parser's error. None means that the record may be valid, as in an outage."""
+        if is_registry_failure(error):
+            return None
         if isinstance(error, ValidationError):  # its codes are stable between releases, unlike its messages
             first = error.errors(include_url=False, include_input=False)[0]
             where = ".".join(map(str, first["loc"])) or "the payload"
@@ -171,7 +186,7 @@ class Handler:
         except Exception:
             check_own_reading(payload, noun)
         else:
-            Reading(self._classes, is_exact=is_exact).check(payload, read, noun)
+            Reading(self.classes, is_exact=is_exact).check(payload, read, noun)
 
     def result_from(self, encoded: bytes, request_id: str) -> Any:
         """Return a result for a caller. Raises Error."""
@@ -185,12 +200,14 @@ class Handler:
             ) from error
 
 
-def source_version(handlers: Iterable[Handler]) -> str:
-    """Return a checksum of the files that define the handlers."""
+def source_version(handlers: Collection[Handler], models: Iterable[type]) -> str:
+    """Return a checksum of the files that define the handlers, their payloads' classes and the models."""
+    classes = [*models, *(each for handler in handlers for each in handler.classes)]
+    own = [each for each in classes if each.__module__.partition(".")[0] not in _LIBRARIES]
     sources = set()
-    for handler in handlers:
+    for defined in (*(inspect.unwrap(handler.function) for handler in handlers), *own):
         with suppress(OSError, TypeError):
-            sources.add(Path(inspect.getfile(inspect.unwrap(handler.function))).read_bytes())
+            sources.add(Path(inspect.getfile(defined)).read_bytes())
     return f"{crc32(b''.join(sorted(sources))):08x}" if sources else "unknown"
 
 

@@ -22,15 +22,26 @@ LAST_TIMER = "last_timer"
 LAST_OUTPUT = "last_output"
 FIRST_OUTPUT_MS = "first_output_ms"
 OUTPUT_CHECKSUM = "output_checksum"
+LAST_EVENT = "last_event"
+LAST_KEPT = "last_kept"
+AFTER_TICK = "after_tick"
 """The names of the counters."""
 
-UNCOMPARED_COUNTERS = DIGEST, TICKS_ONLY
+UNCOMPARED_COUNTERS = DIGEST, TICKS_ONLY, LAST_EVENT, LAST_KEPT, AFTER_TICK
 UNCOMPARED_COLUMNS = "result", "value_digest"
 """They depend on a replica's release. A new null column or a new wording also changes the text of a result."""
 
 
+def masked_key(key: int, total: int) -> int:
+    """Convert an event's key to the counter LAST_EVENT, or back. `total` is the sum of digests after that event.
+
+    A worker of 0.11.0 advances only the sum. The counter then names no event, instead of an outdated one.
+    """
+    return key ^ (total * 0x1E37_79B9_7F4A_7C15 % (1 << 62))
+
+
 class OwnTables:
-    """A service has `timers` only with an own topic, and `outbox` only with outputs.
+    """A service has `outbox` only with outputs.
 
     Attributes:
         all: Those that this service uses.
@@ -38,7 +49,7 @@ class OwnTables:
         counter_names: The counters that this service uses.
     """
 
-    def __init__(self, service: str, dialect: str, *, has_timers: bool = False, has_outbox: bool = False) -> None:
+    def __init__(self, service: str, dialect: str, *, has_outbox: bool = False) -> None:
         base = declarative_base()
         prefix = f"totalorder_{service.replace('-', '_')}"
 
@@ -77,11 +88,27 @@ class OwnTables:
             records=Column(LargeBinary(_MAX_CHUNK_BYTES), nullable=False),
         )
 
-        self.compared = [self.requests, self.counters, *([self.timers] if has_timers else [])]
-        self.all = [*self.compared, *([self.outbox] if has_outbox else [])]
-        self.counter_names = [CLOCK, TICKS_ONLY, LAST_ID, DIGEST, RULES]
-        if has_timers:
-            self.counter_names.append(LAST_TIMER)
+        self.kept = table(
+            "kept",
+            number=Column(BigInteger, primary_key=True, autoincrement=False),
+            id=Column(String(16), nullable=False, index=True),
+            time_ms=Column(BigInteger, nullable=False),
+            kind=Column(String(100), nullable=False),
+            reason=Column(String(300), nullable=False),
+            topic=Column(String(255), nullable=False),
+            record_key=Column(LargeBinary(_MAX_CHUNK_BYTES)),
+            record_value=Column(LargeBinary(_MAX_CHUNK_BYTES)),
+            record_headers=Column(LargeBinary(_MAX_CHUNK_BYTES), nullable=False),
+        )
+        self.history = table(
+            "history",
+            name=Column(String(100), primary_key=True),
+            value=Column(LargeBinary(_MAX_CHUNK_BYTES), nullable=False),
+        )
+
+        self.compared = [self.requests, self.counters, self.timers]
+        self.all = [*self.compared, self.kept, self.history, *([self.outbox] if has_outbox else [])]
+        self.counter_names = [CLOCK, LAST_ID, RULES, LAST_TIMER, *UNCOMPARED_COUNTERS]
         if has_outbox:
             self.counter_names += [LAST_OUTPUT, FIRST_OUTPUT_MS, OUTPUT_CHECKSUM]
 
@@ -89,7 +116,7 @@ class OwnTables:
         """Add the column that the tables of 0.11.0 lack. A worker of that release ignores it, and leaves it null."""
         inspector = inspect(connection)
         for table in (self.requests, self.timers):
-            if table not in self.all or not inspector.has_table(table.name):
+            if not inspector.has_table(table.name):
                 continue
             if all(column["name"] != "value_digest" for column in inspector.get_columns(table.name)):
                 name = connection.dialect.identifier_preparer.format_table(table.sql)

@@ -1,18 +1,24 @@
-"""The messages of a service's own topic, which all its replicas get at the same place in the order.
+"""A service's messages, which all its replicas get at the same place in the order.
+
+They go through the domain's topic for services. A service of 0.11.0 may have an *own topic* for its ticks instead.
 
 A message is a JSON object with `v`, `service` and `kind` (docs/reference/formats.md).
 """
 
 import json
+import re
 from typing import Any
 
 from totalorder.errors import StateError
 from totalorder.sequencer.wire.safe_json import parse_json
+from totalorder.service.history.records import Topics
 
 VERSION = 1
-TICK, SWITCH, COMPARE, REPORT = KINDS = "tick", "switch", "compare", "report"
+KINDS = "tick", "switch", "compare", "report", "topics", "retry", "drop"
+TICK, SWITCH, COMPARE, REPORT, TOPICS, RETRY, DROP = KINDS
 MAX_RULES = 1_000_000
 _MAX_BYTES = 1 << 20
+_ID = re.compile(r"[0-9a-f]{16}")
 Message = dict[str, Any]
 
 
@@ -41,4 +47,18 @@ def decode(service: str, value: bytes | None) -> Message | None:
         raise ValueError("its kind is unknown")
     if message["kind"] == SWITCH and (type(rules := message.get("rules")) is not int or not 0 < rules <= MAX_RULES):
         raise ValueError("its rules are invalid")
+    if message["kind"] == TOPICS:
+        Topics.model_validate(message)
+    if message["kind"] in (RETRY, DROP) and not _ID.fullmatch(str(message.get("id"))):
+        raise ValueError("its id is invalid")
     return message
+
+
+def carries_messages(topic: str, topics: Topics) -> bool:
+    """Return whether an event of this topic may be a message. Each site's topic for services has another name."""
+    return topic == topics.own or (topic.endswith(".services") and topic not in topics.handled)
+
+
+def unread(topic: str) -> str:
+    """Return the remedy for a message that has not come back."""
+    return f"Unless the replica lags, check that the job is upgraded, and that any export reads {topic}"

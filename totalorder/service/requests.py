@@ -2,7 +2,7 @@
 
 `submit` puts the request's id, and how long to keep it, into a header. The replica's clock must not decide whether an
 id is still known, or one replica would take a repeat for new. Nor may a producer's clock, which can be wrong. So an id
-expires at a tick, whose time the broker has set. A service without an own topic has no ticks, and keeps its ids.
+expires at a tick, whose time the broker has set.
 
 0.11.0 let ids expire by the *request clock* alone, which follows the timestamps of the requests. Its histories must
 give the same rows, so two rules remain:
@@ -123,7 +123,6 @@ class RequestLog:
         self._counters = counters.values
         workspace.load(self._requests, ids)
 
-        self._has_ticks = own.timers in own.all
         self._first_clock_ms = self._clock_ms = self._counters[CLOCK]
         self._expired_ms = 0
         """The ids up to this time have expired in this transaction."""
@@ -179,7 +178,7 @@ class RequestLog:
             self._delete_expired()
 
         is_new_minute = self._clock_ms // _MINUTE_MS != self._first_clock_ms // _MINUTE_MS
-        if self._has_ticks and (self._expired_ms or is_new_minute):
+        if self._expired_ms or is_new_minute:
             expires_ms = self._requests.table.sql.c.expires_ms
             first = select(func.min(expires_ms)).where(expires_ms <= self._clock_ms)
             self.expiry_ms = self._workspace.connection.scalar(first) or 0

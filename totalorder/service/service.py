@@ -18,8 +18,10 @@ from uuid import uuid4
 from sqlalchemy import URL, Engine
 
 from totalorder.errors import (
+    BrokerUnavailable,
     Error,
     EventRejected,
+    HandlerFailed,
     OutcomeUnknown,
     RequestUnknown,
     SettingsError,
@@ -29,6 +31,8 @@ from totalorder.errors import (
 from totalorder.kafka.topic_names import check_topic_name
 from totalorder.monitoring.subscribers import SubscriberCollector
 from totalorder.service.handlers import Handler, source_version
+from totalorder.service.history.records import Topics
+from totalorder.service.kept import FAILED
 from totalorder.service.log import log_failure
 from totalorder.service.program import Program
 from totalorder.service.requests import Request, digest_of, outcome_of, value_digest_of
@@ -76,23 +80,23 @@ class Service:
         database: A SQLAlchemy URL or Engine of PostgreSQL, SQLite or MariaDB, with a blocking driver.
         replica: The name of this database, if the service has several. The subscriber id is then "NAME.REPLICA".
         create_tables: Whether a new replica creates the models' tables. Leave it off if you use migrations.
-        own_topic: A topic of the domain through which the replicas get ticks for their timers, and the commands of
-            `totalorder service`. Give all replicas the same one.
+        own_topic: The topic through which a service of 0.11.0 has got its ticks. Remove it once all replicas are
+            upgraded. With it, timers do not fire before an event that has missed their time.
         outputs: The topics to which the handlers publish.
         output_site: In a federation, the site to which all replicas publish those events:
             `Federation.load("sites.toml").site("eu")`.
         wait_for_peer: In a federation, whether an event is applied only once another region has it too. With False,
             calls are faster, but a seal can undo their results, and lose or repeat outputs.
         rules: The highest version of the rules that this code knows. See `State.rules`.
-        digests: Whether receipts carry a digest of each event, by which `totalorder audit` compares the replicas.
+        digests: Whether the replicas compare their results. Give all the same value, and never change it to True.
         batch_size: The maximum number of waiting events that share a transaction, up to 10,000. It affects only speed.
         keep_requests_s: For at least how many seconds the id of a request is remembered. The default is seven days.
-            Ids expire only at the ticks of `own_topic`.
         max_waiting: How many calls of `submit` may wait at once in this process.
         collector: Reports the metrics of this process while it is the active one.
         **options: Arguments of Subscriber (docs/reference/options.md), such as `domain`, `bootstrap_servers` and
             `kafka`. The defaults are `live=True`, `initial="complete"` and `max_buffered=10_000`. In a region, pass
-            `export`, and its ordered topic as `topics`. `code_version` is by default a checksum of the handlers' files.
+            `export`, and its ordered topic as `topics`. `code_version` names the release. By default, it is a checksum of
+            the files of the handlers, their payloads and the models.
 
     Raises:
         SettingsError: An argument is invalid, or a model would let replicas differ. The message names the column.
@@ -161,7 +165,8 @@ class Service:
         result goes to the caller of `submit`.
 
         A handler must depend only on its arguments, and do no I/O. It may be called several times for one event.
-        An error that does not reject the event holds the replica there, with retries, until you deploy a fix.
+        An error that does not reject the event fails it if it is a request. At any other event, it holds the replica
+        until you deploy a fix or run `totalorder service fail`.
 
         Args:
             topic: The topic.
@@ -184,19 +189,17 @@ class Service:
         """Return a decorator that makes `handler(key, state)` run when a timer of `State.set_timer` is due.
 
         It is a handler like those of `on`, and its payload is the timer's key. `state.time` is the brokers' time at
-        which the timer fires. A rejection drops the handler's changes, and the timer does not fire again.
+        which the timer fires, or that of the first event after it. A
+        rejection drops the handler's changes, and the timer does not fire again.
 
         Args:
             name: The timers' name: 1 to 64 characters from A-Z a-z 0-9 . _ -.
             rejects: As for `on`.
 
         Raises:
-            SettingsError: The service has no `own_topic`. `on` has further errors.
+            SettingsError: The name is invalid. `on` has further errors.
         """
         check_timer_name(name)
-        if self._settings.own_topic is None:
-            remedy = f'Pass own_topic="{self._settings.name}.own", and add that topic to the domain'
-            raise SettingsError(f"{self!r} needs a topic for the ticks of its timers", remedy=remedy)
         return self._registering(self._timers, "timer", name, rejects, None)
 
     def _registering(
@@ -231,13 +234,15 @@ class Service:
         if not self._handlers:
             raise SettingsError(f"{self!r} has no handlers", remedy="Import the module that defines them first")
         version = self._settings.options.get("code_version")
-        handlers = [*self._handlers.values(), *self._timers.values()]
-        settings = replace(self._settings, code_version=source_version(handlers) if version is None else version)
-        options = settings.for_subscriber(self._handlers, self._store)
+        if version is None:
+            models = [table.model for table in self._database.tables]
+            version = source_version([*self._handlers.values(), *self._timers.values()], models)
+        settings = replace(self._settings, code_version=version)
+        settings.for_subscriber(Topics(handled=tuple(self._handlers), own=settings.own_topic), self._store)
 
         own = self._database.own
         program = Program(settings=settings, handlers=dict(self._handlers), timers=dict(self._timers), own=own)
-        self._worker = Worker(program, self._database, options)
+        self._worker = Worker(program, self._database, self._store)
         return self._worker
 
     def run(self, *, signals: bool = True) -> None:
@@ -302,13 +307,14 @@ class Service:
             raise StateError(f"{self!r} is not running", remedy="Pass its lifespan to the application, or call run()")
         if self._worker.is_stopping:
             raise self._worker.ended()
+        self._worker.check_serving()
         return self._worker
 
     # --- requests -----------------------------------------------------------------------------------------------------
 
     @property
     def ready(self) -> bool:
-        """Whether the replica has caught up once since this process started, for a readiness probe. It never blocks."""
+        """Whether the replica has caught up once, and is neither held nor different. It suits a readiness probe."""
         return self._worker is not None and self._worker.is_ready
 
     async def sync(self, timeout_s: float = 20.0) -> None:
@@ -320,6 +326,7 @@ class Service:
         Raises:
             SyncTimeout: The time is up. The message says what is pending.
             SubscriptionEnded: The service has stopped.
+            ReplicaDiffers: This replica has stopped serving, because its results differ from those of the others.
         """
         check_seconds("timeout_s", timeout_s)
         await self._running_worker().sync(timeout_s)
@@ -353,15 +360,14 @@ class Service:
 
         Raises:
             RequestUnknown: No request with this id has been applied or rejected, or the id has expired.
-            EventRejected: The request was rejected. `get` has further errors.
+            EventRejected: The request was rejected.
+            HandlerFailed: Its handler has raised an error. `get` has further errors.
         """
         found: Any = await self.get(self._database.own.requests.model, id, timeout_s=timeout_s)
         if found is None:
             remedy = "If it was sent and its id cannot have expired, repeat it with the same id"
             raise RequestUnknown(f"{self!r} knows no request with the id {id!r:.250}", remedy=remedy)
-        if isinstance(outcome := outcome_of(vars(found), found.digest), EventRejected):
-            raise outcome
-        return json.loads(outcome)
+        return json.loads(_encoded_result(outcome_of(vars(found), found.digest), id))
 
     async def submit(
         self,
@@ -388,6 +394,8 @@ class Service:
 
         Raises:
             EventRejected: The event was rejected.
+            HandlerFailed: The handler has raised an error on every running replica. The request has no effect.
+            ReplicaDiffers: See `sync`. The event was not published.
             RequestConflict: An earlier request with this id had another topic, or a payload that is not equal.
             SettingsError: The handler would not get an equal payload, as with a secret. It was not published.
             OutcomeUnknown: The time is up or the service has stopped. The event may still take effect.
@@ -403,6 +411,8 @@ class Service:
         request = Request(uuid4().hex if id is None else id, self._settings.keep_requests_s, value_digest)
         headers = [*request.headers(), *_trace_headers()]
         key = _encoded_key(key)
+        if not worker.reads(topic):
+            await _await_topic(worker, topic, timeout_s)
 
         with worker.callers.waiting(request.id, len(value or b"")) as caller:
             settle = partial(worker.callers.note_published, caller)
@@ -413,10 +423,32 @@ class Service:
         if row["digest"] != digest and row["value_digest"] is None and not isinstance(payload, bytes):
             with suppress(ValueError):
                 digest = digest_of(topic, to_json(payload))  # as 0.11.0 has written it
-        outcome = outcome_of(row, digest, value_digest)
-        if isinstance(outcome, EventRejected):
-            raise outcome
-        return handler.result_from(outcome, request.id)
+        return handler.result_from(_encoded_result(outcome_of(row, digest, value_digest), request.id), request.id)
+
+
+def _encoded_result(outcome: bytes | EventRejected, request_id: str) -> bytes:
+    if not isinstance(outcome, EventRejected):
+        return outcome
+    if outcome.kind != FAILED:
+        raise outcome
+    raise HandlerFailed(
+        f"The request {request_id!r} has failed, and has no effect: its handler has raised an error",
+        remedy="The service's log has the cause. After a fix, send it with a new id",
+    )
+
+
+async def _await_topic(worker: Worker, topic: str, timeout_s: float) -> None:
+    """Wait until a topic is in force. No replica would apply an event that is published before."""
+    deadline = time.monotonic() + timeout_s
+    while not worker.reads(topic):
+        if worker.is_stopping:
+            raise worker.ended()
+        if time.monotonic() > deadline:
+            what = f"The event was not published: the replica does not read {topic} yet"
+            raise BrokerUnavailable(
+                what, remedy=worker.obstacle() or "Try again once a worker with this code is active"
+            )
+        await asyncio.sleep(0.01)
 
 
 def _work(worker: Worker, loop: asyncio.AbstractEventLoop, end_block: Callable[[], None]) -> None:
@@ -453,7 +485,7 @@ async def _await_row(worker: Worker, caller: Caller, request: Request, timeout_s
             filter(None, (f"The outcome of request {request.id!r} is unknown", found.what, worker.obstacle()))
         )
         raise OutcomeUnknown(what, remedy="It may still take effect. Repeat it with the same id", id=request.id)
-    if isinstance(found, Error):
+    if isinstance(found, BaseException):
         raise found
     return found
 

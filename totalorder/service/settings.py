@@ -2,15 +2,16 @@
 
 import inspect
 import re
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 from totalorder.errors import SettingsError
 from totalorder.kafka.config import server_list
 from totalorder.kafka.topic_names import check_topic_name
 from totalorder.monitoring.subscribers import SubscriberCollector
-from totalorder.sequencer.wire.names import FEDERATION_PREFIX
+from totalorder.sequencer.wire.names import FEDERATION_PREFIX, DomainTopics
+from totalorder.service.history.records import Topics
 from totalorder.service.own_topic import MAX_RULES
 from totalorder.service.progress import progress_topic
 from totalorder.service.requests import MAX_KEEP_S
@@ -28,6 +29,30 @@ _NAME = re.compile(r"[a-z][a-z0-9_-]{0,23}")
 _LIMITS = {"batch_size": MAX_EVENTS, "keep_requests_s": MAX_KEEP_S, "max_waiting": 1_000_000, "rules": MAX_RULES}
 _DEFAULTS = {"live": True, "initial": "complete", "max_buffered": MAX_EVENTS}
 """A smaller buffer would limit the size of a backlog's batches."""
+
+
+class Place(NamedTuple):
+    """A domain and its brokers."""
+
+    domain: str
+    bootstrap_servers: str
+    kafka: Mapping[str, Any] | None
+
+    @property
+    def names(self) -> DomainTopics:
+        """The domain's topics."""
+        return DomainTopics(domain=self.domain)
+
+    @classmethod
+    def of(cls, site: Site) -> "Place":
+        """Convert a site of a federation."""
+        return cls(site.domain, site.bootstrap_servers, site.kafka)
+
+
+def history_place(federation: Federation, home: Site) -> Place:
+    """Return where the replicas of a federation's direct subscribers meet: at the first site of their cluster."""
+    servers = set(server_list(home.bootstrap_servers))
+    return Place.of(next(site for site in federation.sites if servers & set(server_list(site.bootstrap_servers))))
 
 
 @dataclass(frozen=True, kw_only=True, repr=False)  # a repr would show secrets
@@ -65,8 +90,6 @@ class Settings:
     def _check_topics(self) -> None:
         if self.own_topic is not None:
             check_topic_name(self.own_topic, "own_topic")
-        elif self.rules > 1:
-            raise SettingsError("A Service takes rules= only with own_topic=", remedy="The switch is an event of it")
 
         if not isinstance(self.outputs, list | tuple) or self.own_topic in self.outputs:
             remedy = 'Pass a list such as ["shipments"], without the own topic'
@@ -96,7 +119,7 @@ class Settings:
                 remedy="It reads the topics of its handlers. In a region, name the export and its ordered topic",
             )
         check_name(self.id, self.options.get("domain") or "federation")
-        self.brokers()
+        self.home()
         self._check_peers()
 
     def _check_peers(self) -> None:
@@ -131,31 +154,44 @@ class Settings:
             return str(self.options["domain"])
         return FEDERATION_PREFIX + Federation.load(federation).name
 
-    def brokers(self) -> tuple[str, Mapping[str, Any] | None]:
-        """Return the brokers to publish to, and their client settings."""
-        if (federation := self.options.get("federation")) is None:
-            return self.options.get("bootstrap_servers", Options.bootstrap_servers), self.options.get("kafka")
-        if not self.options.get("home"):
+    def home(self) -> Place:
+        """Return where the worker publishes."""
+        options = self.options
+        if (federation := options.get("federation")) is None:
+            servers = options.get("bootstrap_servers", Options.bootstrap_servers)
+            return Place(options["domain"], servers, options.get("kafka"))
+        if not options.get("home"):
             raise SettingsError("A Service of a federation needs home=", remedy="Name the site to which it publishes")
-        home = Federation.load(federation).site(self.options["home"])
-        return home.bootstrap_servers, home.kafka
+        return Place.of(Federation.load(federation).site(options["home"]))
+
+    def history_site(self) -> Place:
+        """Return where the history is."""
+        if (given := self.options.get("federation")) is None:
+            return self.home()
+        federation = Federation.load(given)
+        return history_place(federation, federation.site(self.options["home"]))
+
+    def output_place(self) -> Place:
+        """Return where the outputs and their progress are."""
+        return self.home() if self.output_site is None else Place.of(self.output_site)
 
     def progress_topic(self) -> str:
         """Return the topic that records the last published output."""
-        domain = self.options["domain"] if self.output_site is None else self.output_site.domain
-        return progress_topic(domain, self.name)
+        return progress_topic(self.output_place().domain, self.name)
 
-    def output_brokers(self) -> tuple[str, Mapping[str, Any] | None]:
-        """Return the brokers of the outputs, and their client settings."""
-        site = self.output_site
-        return self.brokers() if site is None else (site.bootstrap_servers, site.kafka)
+    def subscribed(self, topics: Topics) -> list[str]:
+        """Return what the replica subscribes to while these topics are in force."""
+        if self.options.get("topics") is not None:
+            return list(checked_topics(self.options["topics"]))
+        messages = [self.home().names.services]
+        if (federation := self.options.get("federation")) is not None:
+            messages = [f"{site.name}/{Place.of(site).names.services}" for site in Federation.load(federation).sites]
+        return list(checked_topics([*topics.handled, *filter(None, [topics.own]), *messages]))
 
-    def for_subscriber(self, handled: Collection[str], store: PositionStore) -> dict[str, Any]:
+    def for_subscriber(self, topics: Topics, store: PositionStore) -> dict[str, Any]:
         """Return the arguments of a Subscriber. Raises SettingsError for those that are invalid on their own."""
         options = {**_DEFAULTS, **self.options, "id": self.id, "standby": True, "positions": store}
-        options |= {"replica_of": self.name, "code_version": self.code_version}
-        topics = [*handled, self.own_topic] if self.own_topic else handled
-        options["topics"] = list(checked_topics(options.get("topics") or sorted(topics)))
+        options |= {"replica_of": self.name, "code_version": self.code_version, "topics": self.subscribed(topics)}
 
         arguments = inspect.signature(Subscriber.__init__).bind(None, **options)
         arguments.apply_defaults()

@@ -91,7 +91,7 @@ class State:
             key: The primary key, or a tuple if it has several columns.
 
         Raises:
-            EventRejected: The key has the wrong type.
+            Error: The key has the wrong type.
         """
         rows = self._by_class.get(model) or self._workspace.rows_of(model)
         table = rows.table

@@ -7,6 +7,7 @@ found by the digest of its key's value. That is null if a worker of 0.11.0 has s
 """
 
 import json
+import math
 import re
 
 from sqlalchemy import Connection, func, select
@@ -81,6 +82,7 @@ class TimerLog:
     Attributes:
         changed: The new row of each timer that was set and is not written yet, or None if it was cancelled or fired.
         is_used: Whether the first timer may now be another one.
+        first_due_ms: After `find_first`, no timer is due before this time.
     """
 
     def __init__(self, workspace: Workspace, table: Table, counters: Counters) -> None:
@@ -89,6 +91,7 @@ class TimerLog:
         self._counters = counters.values
         self.changed: dict[str, Stored | None] = {}
         self.is_used = False
+        self.first_due_ms: float = math.inf
         self._replaced: set[str] = set()
         """The digests whose stored timers `write` must delete."""
         self._by_digest: dict[str, list[str]] = {}
@@ -111,15 +114,23 @@ class TimerLog:
         if due_ms is None:
             self.changed[timer] = None
         else:
+            self.first_due_ms = min(self.first_due_ms, due_ms)
             self._counters[LAST_TIMER] += 1
             number = self._counters[LAST_TIMER]
             self.changed[timer] = {"id": timer, "due_ms": due_ms, "number": number, "value_digest": digest}
 
-    def due(self, time_ms: int) -> list[str]:
+    def find_first(self) -> int | None:
+        """Return the time of the first timer, if there is one."""
+        self.write()
+        due_ms = next_due_ms(self._workspace.connection, self._table)
+        self.first_due_ms = math.inf if due_ms is None else due_ms
+        return due_ms
+
+    def due(self, time_ms: int, last_number: int) -> list[str]:
         """Return the timers of a tick, by their time, and then in the order in which they were set."""
         self.write()
         columns = self._table.sql.c
-        query = select(columns.id, columns.value_digest).where(columns.due_ms <= time_ms)
+        query = select(columns.id, columns.value_digest).where(columns.due_ms <= time_ms, columns.number <= last_number)
         query = query.order_by(columns.due_ms, columns.number).limit(MAX_PER_TICK)
         found = self._workspace.connection.execute(query).all()
 

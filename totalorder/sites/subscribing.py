@@ -89,7 +89,7 @@ class FederationSubscriptionSource(FederationSource, StandbySource):
             )
         where: dict[str, Any] = {"domain": home.domain, "bootstrap_servers": home.bootstrap_servers}
         at_home = replace(options, federation=self._federation, kafka=home.kafka, **where)
-        me = Candidate.of(options.nonce, list(options.topics or ()), None)
+        me = Candidate.of(options.nonce, list(self.subscription.names), None)
         try:
             self._await_turn(at_home.clients.transport(), me, at_home)
         except Error as error:

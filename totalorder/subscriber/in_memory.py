@@ -1,40 +1,58 @@
 """How a Subscriber finds a domain of `totalorder.testing`: its `bootstrap_servers` is that domain's address."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextlib import AbstractContextManager
 from typing import Any, Protocol, TypeVar
 
 from totalorder.errors import SettingsError
+from totalorder.kafka.transport import Transport
 from totalorder.subscriber.clients import Clients
 
 SCHEME = "memory://"
 T = TypeVar("T")
 
 
-class MemoryBroker(Protocol):
-    """Replaces the other Kafka clients of a Service."""
+class ServiceClients(Protocol):
+    """The clock of a Service's worker, and its Kafka clients besides the subscriber. The caller closes each client."""
 
-    publish: Callable[..., int]
-    """See MemoryDomain."""
+    servers: str
 
-    def now_ms(self) -> int:
-        """Return the domain's time."""
+    def time_s(self) -> float:
+        """Return the time since 1970."""
+
+    def pause_s(self, planned_s: float) -> float:
+        """Return the length of a pause that only spares the brokers, or gives another replica time."""
+
+    def create_topics(self, domain: str) -> None:
+        """Create the topics of a domain's services, unless they exist."""
+
+    def transport(self, prompt: Collection[str]) -> Transport:
+        """Return a client that reads these topics without a delay."""
+
+    def producer(self) -> Any:
+        """Return an idempotent KafkaProducer."""
 
     def state_writer(self, topic: str) -> Any:
-        """Return a substitute for a StateWriter."""
+        """Return a StateWriter."""
+
+    def use_brokers_time(self, topic: str) -> None:
+        """Make the broker set a topic's timestamps. Raises SettingsError."""
 
     def repeating(self, step: Callable[[], float | None]) -> AbstractContextManager[None]:
         """During a block, call `step` before the domain counts as idle, and again while it returns 0."""
 
+    def note_bug(self, error: BaseException | None, interrupt: Callable[[BaseException], None]) -> None:
+        """Note a handler's error, or None once the replica has passed it. `interrupt` raises it in the waiting calls."""
+
 
 DOMAINS: dict[str, Callable[[Any], Clients]] = {}
 """For each open domain's address, a function from a Subscriber's Options to its clients. It may refuse the options."""
-BROKERS: dict[str, MemoryBroker] = {}
+SERVICE_CLIENTS: dict[str, ServiceClients] = {}
 
 
-def memory_broker(address: str) -> MemoryBroker | None:
-    """Return the broker at an address, or None if it names real brokers. Raises SettingsError."""
-    return _open_at(address, BROKERS)
+def memory_service_clients(address: str) -> ServiceClients | None:
+    """Return the clients for an address, or None if it names real brokers. Raises SettingsError."""
+    return _open_at(address, SERVICE_CLIENTS)
 
 
 def memory_clients(options: Any) -> Clients | None:

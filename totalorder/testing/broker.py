@@ -1,20 +1,41 @@
-"""What a Service needs of a MemoryDomain besides its subscriber: a clock, and a substitute for Kafka's transactions."""
+"""What a Service needs of a MemoryDomain besides its subscriber: a clock, and substitutes for Kafka's clients."""
 
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
+from types import SimpleNamespace
 from typing import Any
 
+from totalorder.errors import SettingsError
 from totalorder.kafka.producing.writer import TransactionLost
+from totalorder.kafka.transport import Transport
+from totalorder.testing.cluster import Cluster, MemoryClients
 
 
 class Broker:
-    """See MemoryBroker. `publish` is the domain's, and `check_size` the cluster's."""
+    """The ServiceClients of a MemoryDomain. `publish` and `create` are the domain's.
 
-    def __init__(self, publish: Callable[..., int], check_size: Callable[..., None]) -> None:
+    Attributes:
+        bugs: The error at which each worker is held, if the domain raises errors.
+    """
+
+    def __init__(
+        self,
+        servers: str,
+        cluster: Cluster,
+        publish: Callable[..., int],
+        create: Callable[[str, int], None],
+        *,
+        raises_errors: bool,
+    ) -> None:
+        self.servers = servers
+        self.cluster = cluster
         self.publish = publish
-        self.check_size = check_size
+        self._create = create
+        self._raises_errors = raises_errors
+
+        self.bugs: dict[object, BaseException] = {}
         self.shift_ms = 0
         self.lock = threading.Lock()
         self.states: dict[str, dict[str, Any]] = {}
@@ -23,27 +44,84 @@ class Broker:
         self._steps: list[Callable[[], float | None]] = []
 
     def now_ms(self) -> int:
-        """See MemoryBroker."""
+        """Return the domain's time."""
         return time.time_ns() // 1_000_000 + self.shift_ms
 
+    def time_s(self) -> float:
+        """See ServiceClients."""
+        return self.now_ms() / 1000
+
+    def pause_s(self, planned_s: float) -> float:  # noqa: ARG002
+        """Tests should not wait."""
+        return 0.0
+
+    def create_topics(self, domain: str) -> None:
+        """See ServiceClients."""
+        names = self.cluster.job.names
+        if domain != names.domain:
+            raise SettingsError(
+                f"Wrong domain: the Service has {domain!r}, and the MemoryDomain is named {names.domain!r}",
+                remedy="Give both the same `domain`",
+            )
+        with self.cluster.changed:
+            self._create(names.services, 1)
+            self.cluster.kafka.create(names.history, 1)
+
+    def transport(self, prompt: Collection[str]) -> Transport:  # noqa: ARG002
+        """See ServiceClients."""
+        return MemoryClients(self.cluster, "").transport()
+
+    def producer(self) -> "_Producer":
+        """See ServiceClients."""
+        return _Producer(self)
+
     def state_writer(self, topic: str) -> "_StateWriter":
-        """See MemoryBroker."""
+        """See ServiceClients."""
         return _StateWriter(self, topic)
+
+    def use_brokers_time(self, topic: str) -> None:
+        """The producer uses the domain's time."""
 
     @contextmanager
     def repeating(self, step: Callable[[], float | None]) -> Iterator[None]:
-        """See MemoryBroker."""
+        """See ServiceClients."""
         self._steps.append(step)
         try:
             yield
         finally:
             self._steps.remove(step)
 
+    def note_bug(self, error: BaseException | None, interrupt: Callable[[BaseException], None]) -> None:
+        """See ServiceClients."""
+        if error is None:
+            self.bugs.pop(interrupt, None)
+        elif self._raises_errors:
+            self.bugs[interrupt] = error
+            interrupt(error)
+
+    @property
+    def has_services(self) -> bool:
+        """Whether a service has an active worker."""
+        return bool(self._steps)
+
     def settle(self) -> None:
-        """Make the running services publish the ticks and outputs that are due."""
+        """Make the running services publish the messages and outputs that are due."""
         for step in self._steps.copy():
             while step() == 0:
                 pass
+
+
+class _Producer:
+    def __init__(self, broker: Broker) -> None:
+        self._broker = broker
+
+    def send(self, topic: str, value: bytes | None, key: bytes | None, headers: Any) -> Any:
+        time_ms = self._broker.now_ms()
+        self._broker.publish(topic, value, key=key, headers=headers, timestamp_ms=time_ms)
+        return SimpleNamespace(add_both=lambda settle: settle(SimpleNamespace(timestamp=time_ms)))
+
+    def close(self, timeout: float) -> None:
+        """There is no connection."""
 
 
 class _StateWriter:
@@ -73,7 +151,7 @@ class _StateWriter:
                 self.is_active = False
                 raise TransactionLost("Another replica has taken over")
             for topic, value, key, headers in records:
-                self._broker.check_size(topic, key, value, headers)
+                self._broker.cluster.check_size(topic, key, value, headers)
             for topic, value, key, headers in records:
                 self._broker.publish(topic, value, key=key, headers=headers)
             self._broker.states[self._topic] = state

@@ -5,9 +5,9 @@ import inspect
 import secrets
 import threading
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from datetime import timedelta
 from typing import Any, Self
 
@@ -16,7 +16,7 @@ from totalorder.kafka.topic_names import check_topic_name
 from totalorder.kafka.transport import Partition, Record
 from totalorder.subscriber import Subscriber
 from totalorder.subscriber.api.dead_letter import ParkedEvent
-from totalorder.subscriber.in_memory import BROKERS, DOMAINS, SCHEME
+from totalorder.subscriber.in_memory import DOMAINS, SCHEME, SERVICE_CLIENTS
 from totalorder.subscriber.options import Options
 from totalorder.subscriber.standby.forwarder import is_database
 from totalorder.subscriber.validation import check_count, check_name, check_seconds
@@ -28,6 +28,7 @@ from totalorder.testing.kafka import SimCrash
 _NOT_SIMULATED = ("group_id", "export", "federation", "transport", "live_transport")
 _USE_LOCAL = "Test that with a LocalDomain, which runs Kafka and the job"
 _CHECK_S = 0.005
+_BUG_CHECK_S = 0.2
 _MAX_ADVANCE_S = 1e12
 
 
@@ -48,6 +49,8 @@ class MemoryDomain:
         partitions: The number of partitions of each topic.
         max_message_bytes: The size limit of events and parked events, as Kafka's `message.max.bytes`. Nothing is
             compressed.
+        raise_errors: Whether an error of a Service's handler is raised in the calls that wait for the service. With
+            False, it fails the request or holds the replica, as in production.
 
     Attributes:
         domain: The domain's name.
@@ -67,6 +70,7 @@ class MemoryDomain:
         domain: str = "totalorder",
         partitions: int = 1,
         max_message_bytes: int = MAX_MESSAGE_BYTES,
+        raise_errors: bool = True,
     ) -> None:
         check_name("test", domain)
         check_count("partitions", partitions)
@@ -75,7 +79,9 @@ class MemoryDomain:
             raise SettingsError(f"topics must be a list of names: {topics!r}", remedy='Write it like ["orders"]')
         self.domain, self.bootstrap_servers = domain, SCHEME + secrets.token_hex(8)
         self._cluster = Cluster(domain, max_message_bytes)
-        self._broker = Broker(self.publish, self._cluster.check_size)
+        self._broker = Broker(
+            self.bootstrap_servers, self._cluster, self.publish, self._create, raises_errors=raise_errors
+        )
         self._partitions = partitions
         self._published = 0
         self._clients: list[MemoryClients] = []
@@ -85,12 +91,12 @@ class MemoryDomain:
             self._create(topic)
         self._cluster.sample()
         DOMAINS[self.bootstrap_servers] = self._connect
-        BROKERS[self.bootstrap_servers] = self._broker
+        SERVICE_CLIENTS[self.bootstrap_servers] = self._broker
 
     def close(self) -> None:
         """Make the address invalid. Subscribers that are still open crash."""
         DOMAINS.pop(self.bootstrap_servers, None)
-        BROKERS.pop(self.bootstrap_servers, None)
+        SERVICE_CLIENTS.pop(self.bootstrap_servers, None)
         self._crash()
 
     def __enter__(self) -> Self:
@@ -166,11 +172,11 @@ class MemoryDomain:
         self._broker.shift_ms += round(seconds * 1000)
         self._broker.settle()
 
-    def _create(self, topic: str) -> None:
+    def _create(self, topic: str, partitions: int | None = None) -> None:
         with self._cluster.changed:
             if topic not in self._cluster.job.event_topics:
                 self._check_new(topic)
-                self._cluster.kafka.create(topic, self._partitions)
+                self._cluster.kafka.create(topic, partitions or self._partitions)
                 self._cluster.job.event_topics.append(topic)
 
     def _check_new(self, topic: str) -> None:
@@ -237,11 +243,13 @@ class MemoryDomain:
         Raises:
             StateError: No subscriber is running.
             SyncTimeout: A subscriber has not finished within `timeout_s`.
+            Exception: The error of a Service's handler, with `raise_errors`.
         """
         check_seconds("timeout_s", timeout_s)
         if not (subscribers := self._running()):
             raise StateError("No subscriber is running", remedy="Start the service first, or call run_until_idle()")
-        self._sync(subscribers, time.monotonic() + timeout_s)
+        with _raising_bugs():
+            self._sync(subscribers, time.monotonic() + timeout_s)
 
     def _sync(self, subscribers: list[Subscriber[Any]], deadline: float) -> None:
         published = -1
@@ -250,8 +258,19 @@ class MemoryDomain:
                 raise SyncTimeout("The service is not idle: events are still being published", remedy="Find the loop")
             published = self._published
             for subscriber in subscribers:
-                subscriber.sync(round(left_s, 1) or left_s)
+                self._sync_one(subscriber, round(left_s, 1) or left_s)
             self._broker.settle()
+
+    def _sync_one(self, subscriber: Subscriber[Any], timeout_s: float) -> None:
+        """Raises _Bug if a service is held."""
+        deadline = time.monotonic() + timeout_s
+        while self._broker.has_services and time.monotonic() + _BUG_CHECK_S < deadline:
+            with suppress(SyncTimeout):
+                return subscriber.sync(_BUG_CHECK_S)
+            for error in list(self._broker.bugs.values()):
+                raise _Bug(error)
+            timeout_s = _BUG_CHECK_S
+        return subscriber.sync(timeout_s)
 
     def run_until_idle(self, service: Callable[[], object], *, crash: bool = False, timeout_s: float = 30.0) -> None:
         """Call a service's function, and stop its subscribers once they have handled all events.
@@ -267,6 +286,7 @@ class MemoryDomain:
         Raises:
             StateError: The function has not opened a subscriber of this domain.
             SyncTimeout: A subscriber has not finished within `timeout_s`. It has crashed.
+            Exception: The error of a Service's handler, with `raise_errors`.
         """
         check_seconds("timeout_s", timeout_s)
         ended, first = threading.Event(), len(self._clients)
@@ -281,7 +301,8 @@ class MemoryDomain:
                 for subscriber in self._running(first):  # the service has left it open
                     subscriber.stop()
 
-        ending.result()
+        with _raising_bugs():
+            ending.result()
         if not any(clients.subscriber for clients in self._clients[first:]):
             raise StateError(
                 "The service has not opened a subscriber of this MemoryDomain",
@@ -296,7 +317,7 @@ class MemoryDomain:
                     self._sync(self._running(), deadline)
                 elif time.monotonic() >= deadline:
                     raise SyncTimeout("The service has not ended", remedy="Make it return when its subscriber stops")
-            except SyncTimeout:
+            except (SyncTimeout, _Bug):
                 self._crash(first)
                 raise
             except Error:  # the service has ended or failed, and raises its own error
@@ -324,6 +345,18 @@ class MemoryDomain:
             for clients in self._clients[first:]:
                 clients.is_crashed = True
             self._cluster.changed.notify_all()
+
+
+class _Bug(Exception):
+    """Carries the error of a service's handler, which may be of any class."""
+
+
+@contextmanager
+def _raising_bugs() -> Iterator[None]:
+    try:
+        yield
+    except _Bug as bug:
+        raise bug.args[0] from bug.args[0].__cause__
 
 
 def _call(service: Callable[[], object]) -> None:

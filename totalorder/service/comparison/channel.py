@@ -1,4 +1,4 @@
-"""An operator's connection to a service's own topic, in one domain or at each site of a federation."""
+"""An operator's connection to a service's messages, in one domain or at each site of a federation."""
 
 import secrets
 import time
@@ -10,16 +10,15 @@ from typing import Any
 from pydantic import BaseModel
 
 from totalorder.errors import SettingsError
-from totalorder.kafka.builtin.transport import BuiltinTransport
 from totalorder.kafka.scan import read_range, records_of
 from totalorder.kafka.topic_names import check_topic_name
 from totalorder.kafka.transport import Partition, Record, Transport
 from totalorder.monitoring.subscriptions import SubscriptionTable
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.service import own_topic
+from totalorder.service.worker.clients import clients_for
 from totalorder.sites.federation import Federation
 from totalorder.sites.status import federation_ids
-from totalorder.subscriber.in_memory import memory_clients
 from totalorder.subscriber.options import Options
 from totalorder.text import did_you_mean
 
@@ -58,7 +57,8 @@ class Channel:
 
     def publish(self, kind: str, **fields: Any) -> None:
         """Return once Kafka has the message."""
-        self._transports[0].send(Partition(self._topic, 0), None, own_topic.encode(self._name, kind, **fields))
+        message = own_topic.encode(self._name, kind, **fields)
+        self._transports[0].send(Partition(self._topic, 0), self._name.encode(), message)
 
     def request(self, replicas: Mapping[str, int | None], timeout_s: float, **fields: Any) -> dict[str, Report]:
         """Publish a `compare` message, and return a report for each replica. A silent one gets a failure."""
@@ -93,7 +93,7 @@ class Channel:
 @contextmanager
 def open_channel(
     name: str,
-    topic: str,
+    own: str | None,
     *,
     replicas: Sequence[str] = (),
     domain: str = "totalorder",
@@ -102,8 +102,12 @@ def open_channel(
     federation: str | Federation | None = None,
     home: str | None = None,
 ) -> Iterator[Channel]:
-    """Connect, and find the service's replicas unless they are given. Raises SettingsError or BrokerUnavailable."""
-    check_topic_name(topic)
+    """Connect, and find the service's replicas unless they are given. Raises SettingsError or BrokerUnavailable.
+
+    `own` replaces the domain's topic for services, which a replica of 0.11.0 does not read.
+    """
+    if own is not None:
+        check_topic_name(own)
     places = [(domain, bootstrap_servers, dict(kafka or {}))]
     loaded = None if federation is None else Federation.load(federation)
     if loaded is not None:
@@ -118,25 +122,28 @@ def open_channel(
         local: list[str] = []
         direct: set[str] = set()
         for site_domain, servers, settings in places:
-            transport = stack.enter_context(closing(_connect(topic, site_domain, servers, settings)))
             names = DomainTopics(domain=site_domain)
+            topic = own or names.services
+            transport = stack.enter_context(closing(clients_for(servers, settings).transport([topic, *names.own()])))
             table = _subscriptions(transport, names, servers)
             local += [listed.subscription.id for listed in table.subscriptions()]
             if loaded is not None:
                 found = federation_ids(table.positions, transport.topic_id(names.stamps))
                 direct |= {each.id for each in found if each.federation == loaded.name}
 
-            _follow(transport, name, topic, servers)
+            if own is not None:
+                _check_own(transport, name, own, servers)
+            partitions = [Partition(topic, number) for number in range(transport.partitions(topic))]
+            for at, end in transport.end_offsets(partitions).items():
+                transport.read(at, end)
             transports.append(transport)
-        yield Channel(name, topic, transports, _expected(name, [*local, *direct], replicas))
 
-
-def _connect(topic: str, domain: str, servers: str, kafka: Mapping[str, str]) -> Transport:
-    in_memory = memory_clients(
-        Options(topics=None, start="saved", id="operator", domain=domain, bootstrap_servers=servers)
-    )
-    prompt = [topic, *DomainTopics(domain=domain).own()]
-    return in_memory.transport() if in_memory else BuiltinTransport(servers, kafka, prompt=prompt)
+        expected = _expected(name, [*local, *direct], replicas)
+        topic = own or DomainTopics(domain=places[0][0]).services
+        if not transports[0].partitions(topic):
+            remedy = "For replicas of 0.11.0, give their `own_topic` as --topic. In regions, give a --home that has a replica"
+            raise SettingsError(f"Unknown topic: no worker has created {topic}", remedy=remedy)
+        yield Channel(name, topic, transports, expected)
 
 
 def _subscriptions(transport: Transport, names: DomainTopics, servers: str) -> SubscriptionTable:
@@ -173,10 +180,10 @@ def _expected(name: str, known: Sequence[str], given: Sequence[str]) -> list[str
     return expected
 
 
-def _follow(transport: Transport, name: str, topic: str, servers: str) -> None:
-    """Read the topic from its end. Refuse another topic, in which a request would be an event of the application."""
+def _check_own(transport: Transport, name: str, topic: str, servers: str) -> None:
+    """Refuse another topic, in which a request would be an event of the application."""
     partitions = [Partition(topic, number) for number in range(transport.partitions(topic))]
-    remedy = "Give the service's `own_topic` as --topic"
+    remedy = "Leave out --topic, or give the service's `own_topic`"
     if not partitions:
         raise SettingsError(f"Unknown topic: Kafka at {servers} has no topic {topic!r}", remedy=remedy)
 
@@ -186,9 +193,6 @@ def _follow(transport: Transport, name: str, topic: str, servers: str) -> None:
         newest += read_range(transport, at, max(starts[at], ends[at] - _CHECKED_RECORDS), ends[at])
     if newest and not any(_is_own_message(name, record) for record in newest):
         raise SettingsError(f"Wrong topic: the newest records of {topic!r} are not a service's messages", remedy=remedy)
-
-    for at in partitions:
-        transport.read(at, ends[at])
 
 
 def _is_own_message(name: str, record: Record) -> bool:

@@ -31,12 +31,12 @@ class Comparison:
         return "equal" if is_complete else "incomplete"
 
 
-def compare(name: str, topic: str, *, timeout_s: float = TIMEOUT_S, **where: Any) -> Comparison:
+def compare(name: str, topic: str | None = None, *, timeout_s: float = TIMEOUT_S, **where: Any) -> Comparison:
     """Compare the tables of a service's replicas, and find the keys that differ.
 
     Args:
         name: The service's name.
-        topic: Its own topic.
+        topic: Its own topic, if it has one.
         timeout_s: For how long a replica may send nothing. One that is hashing reports its progress.
         **where: Arguments of `open_channel`, such as `domain` and `bootstrap_servers`, or `federation`.
 
@@ -65,13 +65,13 @@ def compare(name: str, topic: str, *, timeout_s: float = TIMEOUT_S, **where: Any
 
 
 def switch(
-    name: str, topic: str, rules: int, *, force: bool = False, timeout_s: float = TIMEOUT_S, **where: Any
+    name: str, topic: str | None, rules: int, *, force: bool = False, timeout_s: float = TIMEOUT_S, **where: Any
 ) -> dict[str, Report]:
     """Make all replicas apply these rules from one event on. If they already do, publish nothing.
 
     Args:
         name: The service's name.
-        topic: Its own topic.
+        topic: Its own topic, if it has one.
         rules: The number of the rules.
         force: Whether to switch although some replicas do not respond or lack the code. They wait at the switch.
         timeout_s: How long to wait for the replicas, before the switch and again after it.

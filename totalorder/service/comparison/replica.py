@@ -34,8 +34,9 @@ _MAX_FAILURE_CHARS = 500
 class _Response:
     """The work for one message. Its own thread uses the database, so that the applier never waits without a limit."""
 
-    def __init__(self, message: Mapping[str, Any]) -> None:
+    def __init__(self, message: Mapping[str, Any], topic: str) -> None:
         self.message = message
+        self.topic = topic
         self.is_open = threading.Event()
         """Set by its own thread, also if the snapshot has failed."""
         self.is_decided = threading.Event()
@@ -56,13 +57,16 @@ class Comparer:
         """The newest response that hashes tables."""
 
     @contextmanager
-    def at(self, message: Mapping[str, Any]) -> Iterator[None]:
-        """Open a snapshot, and hash it in the background if the block, which commits the position, succeeds."""
+    def at(self, message: Mapping[str, Any], own: str | None) -> Iterator[None]:
+        """Open a snapshot, and hash it in the background if the block, which commits the position, succeeds.
+
+        `own` is the own topic, if the message has come through it.
+        """
         if not self._is_due(message):
             yield
             return
 
-        response = _Response(message)
+        response = _Response(message, own or self._settings.home().names.services)
         thread = threading.Thread(target=self._respond, args=(response,), name="totalorder-comparer", daemon=True)
         if "ranges" in message:
             self._cancel_scan("A newer comparison has cancelled this one")
@@ -141,7 +145,6 @@ class Comparer:
 
     def _report(self, response: _Response, **fields: Any) -> None:
         settings = self._settings
-        assert settings.own_topic is not None, "the message came from it"
 
         def settle(error: Error | None) -> None:
             if error is not None:
@@ -150,7 +153,7 @@ class Comparer:
         value = own_topic.encode(
             settings.name, own_topic.REPORT, request=response.message["request"], replica=settings.id, **fields
         )
-        self._publisher.publish(Record(settings.own_topic, None, value, [], settle, lambda: True))
+        self._publisher.publish(Record(response.topic, settings.name.encode(), value, [], settle, lambda: True))
 
 
 def _check_cancellation(response: _Response) -> None:

@@ -1,34 +1,39 @@
 """Runs the transactions of the active process, and decides what follows one that fails.
 
-- If a handler or a deserializer raises, the events before it commit. The replica is then *held* at that event.
-- If the database refuses a statement, the batch is halved until one event is left. A violation rejects that event, and
-  anything else holds the replica.
-- If the database is unavailable or lacks a migration, or the outbox is full, the replica is held.
+- If a handler or a deserializer raises, the events before it commit. A request then fails, if it does so on all running
+  replicas. At any other event, the replica is *held*.
+- If the database refuses a statement, the batch is halved until one event is left. A violation rejects that event,
+  unless another replica accepts it. Anything else holds the replica.
+- If the database is unavailable or lacks a migration, the outbox is full, or the history objects, the replica is held.
 - If the database fails during a batch, the next one is half as large, because the cause may be a timeout.
 - If a commit is not confirmed or the process is fenced, the subscriber ends. The next one reads the stored position.
 
-A held replica retries without a limit, and never skips the event.
+A held replica retries without a limit. It skips the event only by an operator's verdict.
 """
 
 import logging
 import time
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
+from dataclasses import dataclass
 from typing import Any
 
 from totalorder.errors import Error, EventRejected, StoreUnavailable
-from totalorder.service.batch import Batch, EventFailed
+from totalorder.service.batch import Batch, EventFailed, Facts
 from totalorder.service.comparison.replica import Comparer
+from totalorder.service.kept import count_kept
 from totalorder.service.log import LOG, log_failure
 from totalorder.service.messages import MessageBatch, comparison_in
 from totalorder.service.program import Program
 from totalorder.service.rows.catalog import Rules, SchemaBehind
 from totalorder.service.rows.tables import Stored, Table
-from totalorder.service.rows.violations import is_violation, refused
+from totalorder.service.rows.violations import is_violation
 from totalorder.service.rows.workspace import Workspace
 from totalorder.service.worker.chore import MustWait
 from totalorder.service.worker.chores import Chores
 from totalorder.service.worker.database import Database
+from totalorder.service.worker.history_gate import HistoryGate, NeedsRelease
+from totalorder.service.worker.hold import Hold
 from totalorder.service.worker.limits import Limits
 from totalorder.subscriber import Subscriber
 from totalorder.subscriber.api.event_stream import ITERATE_S
@@ -42,51 +47,35 @@ from totalorder.subscriber.handlers.watch import HandlerWatch
 from totalorder.subscriber.positions.failures import Cause, cause_of
 
 _BACKOFF = Retry(first_s=0.05, most_s=5.0)
-_HOLD_S = 15.0
 _RULES_S = 30.0
 """How often a busy replica reads the schema again. It also does so after each failure."""
 YIELD_S = 60.0
 """After this long at one event, the process lets a standby try. A rolling deploy of the fix would otherwise wait."""
+RELEASE_YIELD_S = 3.0
+"""The same if the event needs another release."""
+_MAX_REFUSALS = 2
+"""One for the timers that fire before an event, and one for the event."""
 _HOLDING = (MustWait, SchemaBehind, StoreUnavailable)
 _OUTAGES = (Cause.CONFLICT, Cause.LOCKED, Cause.UNAVAILABLE)
 
 
-class Hold:
-    """For how long a worker has been at an event that fails. It outlasts the worker's subscribers."""
+@dataclass
+class _Attempts:
+    """What has happened at the oldest unfinished event."""
 
-    def __init__(self) -> None:
-        self.description = ""
-        """What any caller may learn of the hold."""
-        self._location: object = None
-        self._since = 0.0
-        self._until = 0.0
-        """When the hold counts as over without a further failure, because another worker may have passed the event."""
-
-    def note(self, event: Event, error: Exception) -> None:
-        """Note a failure at an event."""
-        location = event.kafka_topic, event.partition, event.offset
-        if location != self._location:
-            self._since = time.monotonic()
-        self._location = location
-        self._until = time.monotonic() + _HOLD_S
-        if isinstance(error, MustWait):
-            self.description = f"The replica is held: {error}"
-        else:
-            self.description = "The replica is held by an error. The service's log has the cause"
-
-    def end(self) -> None:
-        """Note a commit."""
-        self._location = None
-        self._until = 0.0
-
-    def age_s(self) -> float:
-        """Return 0 unless the worker is held. Safe in any thread."""
-        now = time.monotonic()
-        return now - self._since if now < self._until else 0.0
+    began: float
+    holds: int = 0
+    refusals: int = 0
+    is_local: bool = False
+    """Whether another replica has committed the event that this database refuses."""
 
 
 class Applier:
-    """Applies the events of one subscriber. `answer` gets the rows of the requests after each commit."""
+    """Applies the events of one subscriber. `answer` gets the rows of the requests after each commit.
+
+    Attributes:
+        kept: The number of kept events. Other threads read it.
+    """
 
     def __init__(
         self,
@@ -98,6 +87,7 @@ class Applier:
         answer: Callable[[Sequence[Stored]], None],
         chores: Chores,
         comparer: Comparer,
+        gate: HistoryGate,
     ) -> None:
         self._subscriber = subscriber
         self._host = BlockingHost(subscriber)
@@ -110,8 +100,10 @@ class Applier:
         self._answer = answer
         self._chores = chores
         self._comparer = comparer
+        self._gate = gate
 
-        self._batch_class = Batch if program.settings.own_topic is None else MessageBatch
+        with database.engine.connect() as connection:
+            self.kept = count_kept(connection, database.own.kept)
         self._batch_size = program.settings.batch_size
         self._rules: dict[Table, Rules] = {}
         self._rules_due_at = 0.0
@@ -119,7 +111,7 @@ class Applier:
         """The oldest unfinished event. Other threads read it."""
 
     def run(self) -> None:
-        """Return when the subscriber has stopped, or when it should let a standby try."""
+        """Return when the subscriber has stopped, needs other topics, or should let a standby try."""
         host, subscriber = self._host, self._subscriber
         with host.running(), HandlerWatch(host, lambda: self._current, lambda: True).running():
             host.source.names_events = False
@@ -129,35 +121,35 @@ class Applier:
             while not subscriber.stopped and not subscriber.finished:
                 if (events := subscriber.poll_batch(self._batch_size, ITERATE_S)) and not self._finish(events):
                     return
+                if not self._gate.is_caught_up and subscriber.caught_up:
+                    self._gate.note_caught_up()
                 self._chores.trim()
+                self._gate.save()
 
     def _finish(self, waiting: EventBatch[Event]) -> bool:
-        """Commit all these events. Returns False if the process must stop before that."""
-        failures, yield_at = 0, time.monotonic() + YIELD_S
-        rejection: EventRejected | None = None
+        """Commit all these events. Returns False if the subscriber must end before that."""
+        attempts = _Attempts(time.monotonic())
         while waiting and not self._host.is_stopped:
-            events = self._next_batch(waiting)
+            events = waiting.split(1)[0] if attempts.refusals else self._next_batch(waiting)
             self._current = events.split(1)[0][0]
+            topics = self._gate.topics
             try:
-                events = self._chores.admit(events)
+                events, facts = self._gate.admit(self._chores.admit(events))
                 with self._comparing(self._current):
-                    count = self._transact(events, rejection)
+                    count = self._transact(events, facts, attempts)
             except Exception as error:
                 if isinstance(error, Error) and not isinstance(error, _HOLDING):
                     raise
-                if not is_violation(error):
-                    self._rules_due_at = 0.0
-                if self._narrow(error, len(events)):
-                    continue
-                if rejection is None and (rejection := self._rejection_for(error)) is not None:
-                    continue
-                failures += 1
-                if not self._wait(error, failures) or time.monotonic() > yield_at:
+                if not self._recover(error, events, attempts):
                     return False
                 continue
 
-            failures, yield_at = 0, time.monotonic() + YIELD_S
-            rejection = None
+            settings = self._program.settings
+            if self._gate.topics is not topics and settings.subscribed(self._gate.topics) != settings.subscribed(
+                topics
+            ):
+                return False  # without a further poll, which could move the position past a new topic's events
+            attempts = _Attempts(time.monotonic())
             waiting = waiting.split(count)[1]
             if waiting:
                 run_blocking(self._host.keep_alive(0.0))
@@ -176,10 +168,13 @@ class Applier:
 
     def _comparing(self, first: Event) -> AbstractContextManager[object]:
         """If a batch starts with a request to compare, take a snapshot. The commit proves that it is current."""
-        request = comparison_in(first.topic, first.value, self._program.settings)
-        return nullcontext() if request is None else self._comparer.at(request)
+        topics = self._gate.topics
+        request = comparison_in(first.topic, first.value, self._program.settings.name, topics)
+        if request is None:
+            return nullcontext()
+        return self._comparer.at(request, topics.own if first.topic == topics.own else None)
 
-    def _transact(self, events: EventBatch[Event], rejection: EventRejected | None) -> int:
+    def _transact(self, events: EventBatch[Event], facts: Facts, attempts: _Attempts) -> int:
         """Commit a prefix of the events with their position, and return its length."""
         opened: Any = self._store.transaction(is_async=False)
         connection, is_kept = opened.connection, False
@@ -188,13 +183,19 @@ class Applier:
                 self._rules = self._database.read_rules(connection)
                 self._rules_due_at = time.monotonic() + _RULES_S
 
-            batch = self._batch_class(self._program, Workspace(connection, self._rules), events, self._limits.timers)
+            workspace = Workspace(connection, self._rules)
+            next_tick_ms = None if self._chores.next_tick is None else self._chores.next_tick.time_ms
+            batch = MessageBatch(self._program, workspace, events, facts, self._limits.timers, next_tick_ms)
             try:
-                count = batch.apply(rejection)
+                count = batch.apply(attempts.refusals)
+                kept = count_kept(connection, self._database.own.kept) if batch.kept.is_used else self.kept
+                run = self._gate.verify(batch, has_local_cause=attempts.is_local)
                 applied = events if count == len(events) else events.split(count)[0]
                 self._subscriber.ack(applied, within=connection)
                 self._commit(connection)
             except (*self._store.failures, StoreUnavailable, CommitUnknown) as error:
+                if not isinstance(error, CommitUnknown):
+                    self._gate.note_rollback()
                 if not is_violation(error) and cause_of(error) is not Cause.LOCKED:
                     self._limits.note_failure(len(events))
                 raise
@@ -204,6 +205,8 @@ class Applier:
                 with suppress(*self._store.failures):
                     end()
 
+        self.kept = kept
+        self._gate.note_commit(run, batch.topics)
         self._note_committed(applied, batch)
         self._limits.note_commit(count, len(events), is_quick=batch.is_quick)
         return count
@@ -233,6 +236,14 @@ class Applier:
             journal.handled = applied.sequence
         source.note_finished(applied.sequence)
 
+        if batch.kept.added:
+            row = batch.kept.added[0]
+            LOG.warning(
+                "replica %r has dropped %d events or timers. The first, of %s, is kept as %s: %s. "
+                "`totalorder service kept` lists them",
+                *(self._program.settings.id, len(batch.kept.added), row["topic"], row["id"], row["kind"]),
+            )
+
         if batch.rejections and LOG.isEnabledFor(logging.INFO):
             index, first = next(iter(batch.rejections.items()))
             label = event_label(applied[index])
@@ -244,6 +255,24 @@ class Applier:
 
     # --- failures -----------------------------------------------------------------------------------------------------
 
+    def _recover(self, error: Exception, events: EventBatch[Event], attempts: _Attempts) -> bool:
+        """Prepare the next attempt. Returns False if the subscriber must end instead."""
+        if not is_violation(error):
+            self._rules_due_at = 0.0
+        if self._narrow(error, len(events)):
+            return True
+        if isinstance(error, EventFailed) and self._fails_alone(error, events):
+            return True
+        if is_violation(error) and attempts.refusals < _MAX_REFUSALS:
+            self._note_refusal(error, events, attempts)
+            return True
+
+        attempts.refusals = 0
+        attempts.is_local = False
+        attempts.holds += 1
+        yield_s = RELEASE_YIELD_S if isinstance(error, NeedsRelease) else YIELD_S
+        return self._wait(error, attempts.holds) and time.monotonic() < attempts.began + yield_s
+
     def _narrow(self, error: Exception, size: int) -> bool:
         """Make the next batch smaller if the first event may be innocent. Returns whether it has."""
         if isinstance(error, EventFailed):
@@ -254,12 +283,28 @@ class Applier:
         self._limits.events = size // 2
         return True
 
-    def _rejection_for(self, error: Exception) -> EventRejected | None:
-        if not is_violation(error):
-            return None
+    def _fails_alone(self, error: EventFailed, events: EventBatch[Event]) -> bool:
+        """Return whether the next attempt has a verdict for the error."""
+        if error.id is None or error.__cause__ is None:
+            return False
+        self._hold.note_bug(error.__cause__)
+        failure = self._gate.failure_at(events, error.id, error.timer)
+        self._gate.note_doubt(failure)
+        if error.is_alone and self._gate.is_shared():
+            self._gate.fail()
+        if error.id not in self._gate.verdicts():
+            return False
+
+        text = f"replica {self._program.settings.id!r} fails {failure.label}"
+        log_failure(logging.ERROR, text, error.__cause__, has_trace=True)
+        return True
+
+    def _note_refusal(self, error: Exception, events: EventBatch[Event], attempts: _Attempts) -> None:
         assert self._current is not None, "an event is being applied"
         log_failure(logging.INFO, f"the database has refused {event_label(self._current)}", error)
-        return refused()
+        self._gate.note_doubt(self._gate.failure_at(events))
+        attempts.is_local = not self._gate.is_shared()
+        attempts.refusals += 1
 
     def _wait(self, error: Exception, failures: int) -> bool:
         """Report a failure, and wait until the next attempt. Returns False if the subscriber has stopped."""
@@ -274,7 +319,8 @@ class Applier:
             source.journal.note_retry(event.sequence, failures + 1)
 
         wait_s = _BACKOFF.wait_s(failures) or 0.0
-        self._hold.note(event, error)
+        self._hold.note(event, cause if is_handlers and isinstance(cause, Exception) else error)
+        self._gate.note_state(self._hold.state)
         text = f"replica {self._program.settings.id!r} is held at {event_label(event)}, and retries in {wait_s:g} s"
         log_failure(logging.WARNING, text, cause, has_trace=is_handlers and failures == 1)
         resting: Any = self._host.rest(wait_s)

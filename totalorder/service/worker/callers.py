@@ -10,6 +10,7 @@ import time
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
+from typing import Any
 
 from sqlalchemy.exc import SQLAlchemyError
 
@@ -34,7 +35,7 @@ class Caller:
     def __init__(self, request_id: str, size: int) -> None:
         self.id = request_id
         self.size = size
-        self.outcome: asyncio.Future[Stored | Error] = asyncio.get_running_loop().create_future()
+        self.outcome: asyncio.Future[Stored | BaseException] = asyncio.get_running_loop().create_future()
         self.published_at: float | None = None
         self.uses = 2
         """The call and the publisher. It counts against the limits until both are done."""
@@ -112,8 +113,13 @@ class Callers:
         """End every call with this reason."""
         with self._changed:
             self._end = self._end or reason
-            found = [(caller, reason) for callers in self._waiting.values() for caller in callers]
             self._changed.notify()
+        self.interrupt(reason)
+
+    def interrupt(self, error: BaseException) -> None:
+        """End the calls that wait now."""
+        with self._changed:
+            found = [(caller, error) for callers in self._waiting.values() for caller in callers]
         _resolve(found)
 
     # --- the polling thread -------------------------------------------------------------------------------------------
@@ -153,7 +159,7 @@ class Callers:
             return []
 
 
-def _resolve(found: Iterable[tuple[Caller, Stored | Error]]) -> None:
+def _resolve(found: Iterable[tuple[Caller, Stored | BaseException]]) -> None:
     """Wake each event loop once."""
     by_loop = defaultdict(list)
     for caller, outcome in found:
@@ -163,7 +169,7 @@ def _resolve(found: Iterable[tuple[Caller, Stored | Error]]) -> None:
             loop.call_soon_threadsafe(_set_all, outcomes)
 
 
-def _set_all(outcomes: Iterable[tuple["asyncio.Future[Stored | Error]", Stored | Error]]) -> None:
+def _set_all(outcomes: Iterable[tuple["asyncio.Future[Any]", Stored | BaseException]]) -> None:
     for future, outcome in outcomes:
         if not future.done():
             future.set_result(outcome)

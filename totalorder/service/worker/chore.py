@@ -46,8 +46,12 @@ class Chore(ABC):
         self._is_started = True
         self._thread.start()
 
+    def wake(self) -> None:
+        """Make the thread take a step soon. Safe in any thread."""
+        self._woken.set()
+
     def step(self) -> float | None:
-        """Take a step now. A MemoryDomain also calls it, so that a test need not wait for the thread."""
+        """Take a step now. Safe in any thread."""
         with self._stepping:
             return self._step() if self._is_started and not self._closed.is_set() else None
 

@@ -1,47 +1,58 @@
-"""What the active process does beside its transactions: it publishes ticks and outputs, and waits for peers."""
+"""What the active process does beside its transactions: it publishes messages and outputs, and waits for peers."""
 
 from contextlib import ExitStack, closing
 
 from sqlalchemy import func, select
 
 from totalorder.service.batch import Batch
+from totalorder.service.history.log import History
 from totalorder.service.own_tables import FIRST_OUTPUT_MS, LAST_OUTPUT
-from totalorder.service.settings import Settings
+from totalorder.service.program import Program
 from totalorder.service.timers import next_due_ms
 from totalorder.service.worker.database import Database
+from totalorder.service.worker.next_tick import NextTick
 from totalorder.service.worker.outputs import OutputPublisher
 from totalorder.service.worker.publisher import Publisher
 from totalorder.service.worker.replicated import PeerGate
 from totalorder.service.worker.ticker import Ticker
+from totalorder.service.worker.topic_changes import TopicChanger
 from totalorder.subscriber.batch import EventBatch
 from totalorder.subscriber.event import Event
-from totalorder.subscriber.in_memory import memory_broker
+from totalorder.subscriber.in_memory import ServiceClients
 
 
 class Chores:
-    """They last as long as one subscriber. The applier's thread calls the methods."""
+    """They last as long as one subscriber. The applier's thread calls the methods.
 
-    def __init__(self, settings: Settings, database: Database, publisher: Publisher) -> None:
+    Attributes:
+        next_tick: None with `federation=`, where no single topic has the ticks in their order.
+    """
+
+    def __init__(
+        self, program: Program, database: Database, clients: ServiceClients, publisher: Publisher, history: History
+    ) -> None:
+        settings = program.settings
+        agreement = history.agreement
         self._database = database
-        self._memory = memory_broker(settings.brokers()[0])
-        self._ticker = None if settings.own_topic is None else Ticker(settings, publisher)
-        self._outputs = OutputPublisher(settings, database) if settings.outputs else None
-        self._all = [chore for chore in (self._ticker, self._outputs) if chore is not None]
+        self._clients = clients
+        self._ticker = Ticker(settings, clients, publisher, lambda: agreement.topics.own)
+        self._outputs = OutputPublisher(settings, database, agreement.is_disputed) if settings.outputs else None
+        self._all = [self._ticker, TopicChanger(program, history, publisher), *filter(None, [self._outputs])]
         self._started = ExitStack()
         self.close = self._started.close
 
+        self.next_tick: NextTick | None = None
+        if settings.options.get("federation") is None:
+            self.next_tick = self._started.enter_context(closing(NextTick(settings, clients, self._ticker.request)))
         self._gate: PeerGate | None = None
-        if settings.wait_for_peer and settings.options.get("export") is not None and self._memory is None:
+        if settings.wait_for_peer and settings.options.get("export") is not None:
             self._gate = self._started.enter_context(closing(PeerGate(settings)))
 
     def start(self) -> None:
         """Continue from the database's state, once this process is the active one."""
-        if not self._all:
-            return
         database = self._database
         with database.engine.connect() as connection:
-            if self._ticker is not None:
-                self._ticker.note_due(next_due_ms(connection, database.own.timers))
+            self._ticker.note_due(next_due_ms(connection, database.own.timers))
             if self._outputs is not None:
                 last = database.counter(connection, LAST_OUTPUT)
                 oldest = connection.scalar(select(func.min(database.own.outbox.sql.c.first_number)))
@@ -51,18 +62,16 @@ class Chores:
         for chore in self._all:
             chore.start()
             self._started.callback(chore.close)
-            if self._memory is not None:
-                self._started.enter_context(self._memory.repeating(chore.step))
+            self._started.enter_context(self._clients.repeating(chore.step))
 
     def note_committed(self, batch: Batch) -> None:
         """Note a transaction's timers and outputs."""
-        if self._ticker is not None:
-            if batch.timers.is_used:
-                self._ticker.note_due(batch.next_due_ms)
-            if batch.expiry_ms is not None:
-                self._ticker.note_expiry(batch.expiry_ms)
-            if batch.own_tick_ms:
-                self._ticker.note_applied(batch.own_tick_ms)
+        if batch.timers.is_used:
+            self._ticker.note_due(batch.next_due_ms)
+        if batch.expiry_ms is not None:
+            self._ticker.note_expiry(batch.expiry_ms)
+        if batch.own_tick_ms:
+            self._ticker.note_applied(batch.own_tick_ms)
         if self._outputs is not None:
             self._outputs.note_outputs(batch.counters.values[LAST_OUTPUT], batch.counters.values[FIRST_OUTPUT_MS])
 
@@ -78,5 +87,5 @@ class Chores:
             self._outputs.trim()
 
     def failing_s(self) -> float:
-        """Return for how long ticks or outputs have failed. Safe in any thread."""
+        """Return for how long messages or outputs have failed. Safe in any thread."""
         return max((chore.failing_s() for chore in self._all), default=0.0)

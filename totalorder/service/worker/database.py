@@ -8,11 +8,13 @@ from sqlalchemy.exc import ArgumentError, SQLAlchemyError
 from sqlalchemy.orm import Session
 
 from totalorder.errors import EnvironmentProblem, SettingsError, StoreUnavailable
-from totalorder.service.own_tables import LAST_OUTPUT, LAST_TIMER, OwnTables
+from totalorder.service.own_tables import OwnTables
 from totalorder.service.rows import catalog
 from totalorder.service.rows.catalog import Rules
+from totalorder.service.rows.columns import WrongType
 from totalorder.service.rows.tables import Table, models_of
 from totalorder.service.settings import Settings
+from totalorder.service.wholeness import check_whole
 from totalorder.subscriber.event import describe_error
 
 Row = TypeVar("Row")
@@ -40,9 +42,7 @@ class Database:
         self._service = settings.name
         self._creates_tables = create_tables
         self.tables = [Table(model, dialect.name) for model in models_of(models)]
-        self.own = OwnTables(
-            settings.name, dialect.name, has_timers=settings.own_topic is not None, has_outbox=bool(settings.outputs)
-        )
+        self.own = OwnTables(settings.name, dialect.name, has_outbox=bool(settings.outputs))
 
     def replicas(self, connection: Connection) -> list[tuple[str, str]]:
         """Return the domain and the id of each position of this service that the database has."""
@@ -52,16 +52,12 @@ class Database:
         return [(domain, name) for domain, name in found if name.partition(".")[0] == self._service]
 
     def create_tables(self, connection: Connection, *, is_new: bool) -> None:
-        """Create the tables of a replica that has not started yet. Later, an empty table would make it differ."""
+        """Create the missing tables. Raises StateError if an empty one would make the replica differ."""
         if is_new and self._creates_tables:
             catalog.create_tables(connection, self.tables)
-        if not inspect(connection).has_table(self.own.counters.name):
-            for table in (self.own.requests, self.own.counters):
-                catalog.create_tables(connection, [table])
-
-        for table, counter in ((self.own.timers, LAST_TIMER), (self.own.outbox, LAST_OUTPUT)):
-            if table in self.own.all and not self.counter(connection, counter):
-                catalog.create_tables(connection, [table])
+        if not is_new and any(inspect(connection).has_table(table.name) for table in self.own.all):
+            check_whole(connection, self.own)
+        catalog.create_tables(connection, self.own.all)
         self.own.upgrade(connection)
 
     def counter(self, connection: Connection, name: str) -> int:
@@ -69,19 +65,19 @@ class Database:
         columns = self.own.counters.sql.c
         return connection.scalar(select(columns.value).where(columns.name == name)) or 0
 
-    def check_unused_tables(self, connection: Connection) -> None:
-        """Refuse settings that would leave timers unfired, or outputs unpublished."""
-        for table, argument in ((self.own.timers, "own_topic"), (self.own.outbox, "outputs")):
-            is_unused = table not in self.own.all and inspect(connection).has_table(table.name)
-            if is_unused and connection.execute(select(*table.sql.primary_key).limit(1)).first():
-                raise SettingsError(
-                    f"Missing argument: {argument}. The table {table.name} still has rows",
-                    remedy=f"Pass {argument} until that table is empty",
-                )
+    def check_outbox(self, connection: Connection) -> None:
+        """Refuse settings that would leave outputs unpublished."""
+        table = self.own.outbox
+        is_unused = table not in self.own.all and inspect(connection).has_table(table.name)
+        if is_unused and connection.execute(select(*table.sql.primary_key).limit(1)).first():
+            raise SettingsError(
+                f"Missing argument: outputs. The table {table.name} still has rows",
+                remedy="Pass outputs until that table is empty",
+            )
 
     def allow_readers(self) -> None:
         """Make SQLite commit while another connection reads, as the outbox's and a comparison's do."""
-        if self.engine.dialect.name == "sqlite" and {self.own.timers, self.own.outbox} & set(self.own.all):
+        if self.engine.dialect.name == "sqlite":
             pooled = self.engine.raw_connection()  # an Engine's listener may start a transaction, which would forbid it
             try:
                 pooled.cursor().execute("PRAGMA journal_mode = WAL")
@@ -95,8 +91,11 @@ class Database:
         table = next((table for table in (*self.tables, *self.own.all) if table.model is model), None)
         if table is None:
             raise SettingsError(f"{model!r:.100} is not among the service's models", remedy="Add it to `models`")
-        if (key := table.key_from(key)) is None:
-            return None
+        try:
+            if (key := table.key_from(key)) is None:
+                return None
+        except WrongType as error:
+            raise SettingsError(error.what, remedy="Pass a key of the column's type") from None
 
         try:
             with Session(self.engine) as session:

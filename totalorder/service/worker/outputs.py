@@ -7,7 +7,7 @@ takes over if it has further outputs and the progress has not advanced for a whi
 
 import random
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
 from itertools import accumulate
 from operator import itemgetter
@@ -17,16 +17,16 @@ from sqlalchemy import Connection, func, select
 from sqlalchemy.exc import SQLAlchemyError
 
 from totalorder.errors import StateError
-from totalorder.kafka.producing.state import State, StateWriter
+from totalorder.kafka.producing.state import State
 from totalorder.kafka.producing.writer import TransactionLost
 from totalorder.service.log import LOG
 from totalorder.service.outbox import CHECKSUM_MASK, outputs_in
 from totalorder.service.progress import Progress
 from totalorder.service.settings import Settings
 from totalorder.service.worker.chore import Chore, MustWait
+from totalorder.service.worker.clients import clients_for
 from totalorder.service.worker.database import Database
 from totalorder.service.worker.output_pace import Fields, Pace
-from totalorder.subscriber.in_memory import memory_broker
 from totalorder.subscriber.positions.sqlalchemy_pools import Connections
 
 MAX_UNPUBLISHED = 1_000_000
@@ -35,8 +35,6 @@ _FOLLOW_S = 0.5
 _TRIM_S = 1.0
 _MAX_ROWS = 1_000
 """A Kafka transaction takes no further row beyond this."""
-_TRANSACTION_MS = 15_000
-"""If all replicas die, an open transaction blocks the outputs' consumers for this long."""
 _CAUSE_MS = itemgetter(0)
 
 
@@ -45,25 +43,21 @@ class OutboxFull(MustWait):
 
 
 class OutputPublisher(Chore):
-    """The applier's thread calls the public methods."""
+    """The applier's thread calls the public methods. It publishes nothing while `is_disputed` returns True."""
 
-    def __init__(self, settings: Settings, database: Database) -> None:
+    def __init__(self, settings: Settings, database: Database, is_disputed: Callable[[], bool]) -> None:
         super().__init__(settings.id, "publish its outputs")
         self._settings = settings
         self._database = database
         self._table = database.own.outbox.sql
         self._connections = Connections(database.engine)
 
-        servers, kafka = settings.output_brokers()
+        self._is_disputed = is_disputed
+
+        place = settings.output_place()
+        self._clients = clients_for(place.bootstrap_servers, place.kafka)
         self._topic = settings.progress_topic()
-        self._memory = memory_broker(servers)
-        if self._memory is None:
-            self._writer = StateWriter(
-                self._topic, servers, {"transaction.timeout.ms": _TRANSACTION_MS, **(kafka or {})}
-            )
-            self._writer.waits_for_topics = False
-        else:
-            self._writer = self._memory.state_writer(self._topic)
+        self._writer = self._clients.state_writer(self._topic)
 
         self._last = 0
         """The number of this replica's last committed output."""
@@ -116,6 +110,8 @@ class OutputPublisher(Chore):
     # --- the thread ---------------------------------------------------------------------------------------------------
 
     def _step(self) -> float | None:
+        if self._is_disputed():
+            return _FOLLOW_S
         if self._last <= self._published and self._writer.is_active:
             self._pace.note_drained()
             self._note_success()
@@ -139,20 +135,20 @@ class OutputPublisher(Chore):
             self._note_success()
             return None
 
-        if (wait_s := self._read_at - time.monotonic()) > 0 and self._memory is None:
+        if (wait_s := self._read_at - time.monotonic()) > 0:
             return wait_s
-        self._read_at = time.monotonic() + _FOLLOW_S
+        self._read_at = time.monotonic() + self._clients.pause_s(_FOLLOW_S)
         has_moved = self._adopt(self._writer.read())
         if has_moved:
             self._note_success()
         if has_moved or self._takeover_at is None:
             # The random part keeps followers from taking over together.
-            self._takeover_at = time.monotonic() + self._pace.takeover_s * random.uniform(1, 1.5)
+            self._takeover_at = time.monotonic() + self._clients.pause_s(self._pace.takeover_s * random.uniform(1, 1.5))
         if last <= self._published:
             return _FOLLOW_S
 
         is_own = self._progress.by in (None, self._settings.id) and not self._has_taken_over
-        if not (is_own or self._memory or time.monotonic() >= self._takeover_at):
+        if not (is_own or time.monotonic() >= self._takeover_at):
             return _FOLLOW_S
 
         self._next_outputs()  # a replica that may not continue must not fence one that may

@@ -2,15 +2,14 @@
 
 import queue
 import threading
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from totalorder.errors import BrokerUnavailable, Error, LimitExceeded, OutcomeUnknown, SubscriptionEnded
 from totalorder.kafka.errors import refusal_of
-from totalorder.kafka.kafka_python import clients
-from totalorder.subscriber.in_memory import MemoryBroker, memory_broker
+from totalorder.subscriber.in_memory import ServiceClients
 
-_BLOCK_S = 5
+_MESSAGE_S = 10.0
 _CLOSE_S = 2.0
 
 
@@ -32,9 +31,8 @@ class Record(NamedTuple):
 class Publisher:
     """An idempotent producer with acks=all, which connects for its first record. Its callers bound the queue."""
 
-    def __init__(self, servers: str, kafka: Mapping[str, Any] | None) -> None:
-        self._servers = servers
-        self._kafka = kafka
+    def __init__(self, clients: ServiceClients) -> None:
+        self._clients = clients
         self._queue: queue.SimpleQueue[Record | None] = queue.SimpleQueue()
         self._thread = threading.Thread(target=self._run, name="totalorder-publisher", daemon=True)
         self._thread.start()
@@ -47,6 +45,19 @@ class Publisher:
         """Queue a record after the earlier ones. Safe in any thread."""
         self._queue.put(record)
 
+    def publish_message(self, topic: str, service: str, value: bytes, is_wanted: Callable[[], bool]) -> int:
+        """Publish one of a service's messages, and return its timestamp. Raises Error."""
+        times: list[int] = []
+        outcome: queue.SimpleQueue[Error | None] = queue.SimpleQueue()
+        self.publish(Record(topic, service.encode(), value, [], outcome.put, is_wanted, times.append))
+        try:
+            failure = outcome.get(timeout=_MESSAGE_S)
+        except queue.Empty:
+            failure = BrokerUnavailable(f"Kafka has not confirmed a message within {_MESSAGE_S:g} s")
+        if failure is not None:
+            raise failure
+        return times[0]
+
     def close(self) -> None:
         """Disconnect. Records that are not acknowledged may or may not be written."""
         self._queue.put(None)
@@ -57,10 +68,7 @@ class Publisher:
             try:
                 if not record.is_wanted():
                     raise SubscriptionEnded("The caller has stopped waiting")
-                if (broker := memory_broker(self._servers)) is None:
-                    self._send(record)
-                else:
-                    _send_in_memory(broker, record)
+                self._send(record)
             except Exception as error:
                 record.settle(self._unsent(record, error))
         self._disconnect()
@@ -70,7 +78,7 @@ class Publisher:
             self._disconnect()
         if self._producer is None:
             self._has_failed = threading.Event()
-            self._producer = clients.producer(self._servers, self._kafka, max_block_ms=_BLOCK_S * 1_000)
+            self._producer = self._clients.producer()
         has_failed = self._has_failed
 
         def settle(outcome: Any) -> None:
@@ -93,7 +101,7 @@ class Publisher:
             what = f"Kafka does not accept an event of {len(record.value or b''):,} bytes in {record.topic}"
             return LimitExceeded(what, remedy="Send less, or raise max.message.bytes and max.request.size")
         return BrokerUnavailable(
-            f"The event was not published to {record.topic} at {self._servers}: {type(error).__name__}",
+            f"The event was not published to {record.topic} at {self._clients.servers}: {type(error).__name__}",
             remedy="Check that the brokers run, and that the topic exists and may be written",
         )
 
@@ -101,11 +109,3 @@ class Publisher:
         producer, self._producer = self._producer, None
         if producer is not None:
             producer.close(timeout=_CLOSE_S)
-
-
-def _send_in_memory(broker: MemoryBroker, record: Record) -> None:
-    time_ms = broker.now_ms()
-    broker.publish(record.topic, record.value, key=record.key, headers=record.headers, timestamp_ms=time_ms)
-    if record.note_time is not None:
-        record.note_time(time_ms)
-    record.settle(None)

@@ -4,11 +4,10 @@ import asyncio
 import logging
 import threading
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from contextlib import closing, suppress
 from typing import Any
 
-from sqlalchemy import Connection, inspect
 from sqlalchemy.exc import SQLAlchemyError
 
 from totalorder.errors import (
@@ -26,27 +25,39 @@ from totalorder.errors import (
     SyncTimeout,
 )
 from totalorder.service.comparison.replica import Comparer
+from totalorder.service.history import start
+from totalorder.service.history.log import History
+from totalorder.service.history.records import Topics, View
 from totalorder.service.log import LOG, log_failure
 from totalorder.service.program import Program
 from totalorder.service.rows.catalog import SchemaBehind
-from totalorder.service.worker.applier import Applier, CommitUnknown, Hold
+from totalorder.service.worker.applier import Applier, CommitUnknown
 from totalorder.service.worker.callers import Callers
 from totalorder.service.worker.chores import Chores
+from totalorder.service.worker.clients import clients_for
 from totalorder.service.worker.database import Database
+from totalorder.service.worker.history_gate import HistoryGate, differs
+from totalorder.service.worker.hold import Hold
 from totalorder.service.worker.limits import Limits
 from totalorder.service.worker.publisher import Publisher
+from totalorder.service.worker.topic_changes import check_no_earlier_events
 from totalorder.subscriber import Subscriber
 from totalorder.subscriber.api.event_stream import StreamInternals
+from totalorder.subscriber.api.ordered_source import receiving_service_records
 from totalorder.subscriber.cancellation import cancelled_when
 from totalorder.subscriber.event import Event
 from totalorder.subscriber.handlers.policy import Retry
+from totalorder.subscriber.joining import joining_at_stored_position
+from totalorder.subscriber.monitoring.condition import ServiceCondition
+from totalorder.subscriber.positions.store import PositionStore
 from totalorder.subscriber.standby.forwarder import ForwardedCall, Forwarder, OtherDatabase
+from totalorder.subscriber.standby.turn import OtherTopics
 from totalorder.subscriber.sync.call import SyncCall
 
 _TRANSIENT = (
     *(BrokerUnavailable, SequencerUnavailable),
     *(StoreUnavailable, SQLAlchemyError, OSError, CommitUnknown, AlreadyDone, NotCommitted),
-    Fenced,
+    *(Fenced, OtherTopics),
 )
 _REMEDIES = {
     "Stored position is missing": "Check `database`. To rebuild an empty one from the first event, use a new `replica` "
@@ -67,6 +78,8 @@ _HEALTHY_S = 30.0
 """A subscriber that has lasted this long resets the backoff."""
 _YIELD_PAUSE_S = 2.0
 _RETRY_SYNC_S = 0.05
+_CHECK_S = 0.2
+_MAX_DETAIL_CHARS = 300
 
 
 class Turn:
@@ -104,24 +117,29 @@ class Worker:
         failure: The permanent error that has ended `run`.
     """
 
-    def __init__(self, program: Program, database: Database, options: Mapping[str, Any]) -> None:
+    def __init__(self, program: Program, database: Database, store: PositionStore) -> None:
         self._settings = settings = program.settings
         self._program = program
         self._database = database
-        self._options = options
+        self._store = store
+        home = settings.home()
+        self._clients = clients_for(home.bootstrap_servers, home.kafka)
 
         self.prepared = threading.Event()
         self.failure: BaseException | None = None
         self.turn = Turn()
         self._stopping = threading.Event()
-        self._hold = Hold()
         self._limits = Limits(settings.batch_size)
         self._last_error = ""
         """Its class. The message may be about another caller's event."""
         self._has_caught_up = False
 
         self.callers = Callers(database, settings.max_waiting, self._before_poll)
-        self.publisher = Publisher(*settings.brokers())
+        self.publisher = Publisher(self._clients)
+        self._hold = Hold(self._clients, self.callers.interrupt)
+        self._history: History | None = None
+        self._topics = Topics(handled=())
+        """Those that were in force at the start of the turn."""
         self._comparer = Comparer(settings, database, self.publisher)
 
     def _before_poll(self) -> bool:
@@ -171,6 +189,9 @@ class Worker:
             self.prepared.set()
             self.callers.close(self.ended())
             self._comparer.close()
+            self._hold.end()
+            if self._history is not None:
+                self._history.close()
             self.publisher.close()
             if self._database.owns_engine:
                 self._database.engine.dispose()
@@ -180,8 +201,7 @@ class Worker:
         while not self.is_stopping:
             began = time.monotonic()
             try:
-                self._take_turn()
-                wait_s = _YIELD_PAUSE_S
+                wait_s = self._take_turn()
             except SubscriptionEnded:
                 if self.is_stopping:
                     return
@@ -204,34 +224,95 @@ class Worker:
                 over.is_over = True
             self._stopping.wait(wait_s)
 
-    def _take_turn(self) -> None:
+    def _take_turn(self) -> float:
+        """Return how long to wait before the next turn."""
         turn = self.turn
         self._prepare()
         self.prepared.set()
+
+        history = self._read_history()
+        if self.is_stopping:
+            return 0.0
+        self._topics = topics = self._start_in(history).topics
         with (
-            closing(Chores(self._settings, self._database, self.publisher)) as chores,
-            self._subscribe(turn) as subscriber,
+            closing(Chores(self._program, self._database, self._clients, self.publisher, history)) as chores,
+            self._subscribe(turn, topics) as subscriber,
         ):
+            history.await_end(self._stopping.is_set)
+            begun = self._start_in(history)
             turn.subscriber = subscriber
             self._last_error = ""
             if self.is_stopping:
-                return
+                return 0.0
             if self._settings.collector is not None:
                 self._settings.collector.add(subscriber)
 
-            chores.start()
-            answer = self.callers.answer
-            Applier(
-                subscriber, self._program, self._database, self._hold, self._limits, answer, chores, self._comparer
-            ).run()
+            gate = HistoryGate(history, self._program, self._database, begun, lambda: subscriber.stopped)
+            try:
+                self._apply(subscriber, chores, gate)
+            except Exception:
+                history.end_turn()
+                raise
+            if gate.topics != topics and not self.is_stopping:
+                return 0.0
+            history.end_turn()
             if subscriber.stopped or subscriber.finished:
                 self._stopping.set()
+        return _YIELD_PAUSE_S
 
-    def _subscribe(self, turn: Turn) -> Subscriber[Event]:
+    def _apply(self, subscriber: Subscriber[Event], chores: Chores, gate: HistoryGate) -> None:
+        answer = self.callers.answer
+        applier = Applier(
+            subscriber, self._program, self._database, self._hold, self._limits, answer, chores, self._comparer, gate
+        )
+        source: Any = StreamInternals(subscriber).source
+        source.condition = lambda: self._condition(applier.kept)
+        chores.start()
+        applier.run()
+
+    def _read_history(self) -> History:
+        if self._history is None:
+            with self._database.engine.connect() as connection:
+                view = start.load(connection, self._database.own, View) or View()
+            self._history = History(self._settings, self._program.handlers, view)
+        self._history.await_end(self._stopping.is_set)
+        return self._history
+
+    def _start_in(self, history: History) -> start.Start:
+        """Return where the database comes from. Raises an Error if it, or this code, would miss events."""
+        with history.changed:
+            known = list(history.agreement.statuses.values())
+        with self._database.engine.connect() as connection:
+            now_ms = round(self._clients.time_s() * 1000)
+            begun = start.start_of(connection, self._program, self._database, known, now_ms)
+        check_no_earlier_events(self._program, begun.topics, known, self._clients)
+        return begun
+
+    def _subscribe(self, turn: Turn, topics: Topics) -> Subscriber[Event]:
         """Return when this worker is the active one. Some of a Subscriber's remedies would make a replica differ."""
+        options = self._settings.for_subscriber(topics, self._store)
+
+        def stored_topics() -> list[str] | None:
+            with self._database.engine.connect() as connection:
+                stored = start.load(connection, self._database.own, Topics)
+            return None if stored is None else self._settings.subscribed(stored)
+
+        def verify() -> None:
+            if stored_topics() not in (None, options["topics"]):
+                raise OtherTopics("Another worker has changed the replica's topics")
+
+        # A database of 0.11.0 does not say which topics it has read. Its subscription does.
+        joining = stored_topics() or self._settings.subscribed(Topics(handled=()))
         try:
-            with turn.forwarder.waiting(), cancelled_when(self._stopping.is_set):
-                return Subscriber(**self._options)
+            with (
+                turn.forwarder.waiting(),
+                cancelled_when(self._stopping.is_set),
+                receiving_service_records(),
+                joining_at_stored_position(() if "export" in options else joining, verify),
+            ):
+                return Subscriber(**options)
+        except OtherTopics as error:
+            raise OtherTopics(error.what) from None
         except OtherDatabase as error:
             raise SettingsError(error.what, remedy=_COPY_REMEDY.format(id=self._settings.id)) from None
         except StateError as error:
@@ -246,24 +327,13 @@ class Worker:
         with self._database.engine.begin() as connection:
             replicas = self._database.replicas(connection)
             self._check_identity(replicas)
-            self._warn_of_incomplete_copy(connection)
             self._database.create_tables(connection, is_new=not replicas)
-            self._database.check_unused_tables(connection)
+            self._database.check_outbox(connection)
         with self._database.engine.connect() as connection:
             try:
                 self._database.read_rules(connection)
             except SchemaBehind as behind:
                 LOG.warning("replica %r cannot apply events yet: %s", self._settings.id, behind)
-
-    def _warn_of_incomplete_copy(self, connection: Connection) -> None:
-        """It is no error, because a subscriber with `run` may have written the database."""
-        initial, counters = str(self._options["initial"]), self._database.own.counters.name
-        if initial.startswith("stored:") and not inspect(connection).has_table(counters):
-            LOG.warning(
-                "replica %r starts with initial=%r, but its database lacks the table %s. If that is not a whole backup "
-                "of this service, the replica will differ. Run `totalorder service compare`",
-                *(self._settings.id, initial, counters),
-            )
 
     def _check_identity(self, replicas: list[tuple[str, str]]) -> None:
         if replicas and (self._settings.order(), self._settings.id) not in replicas and self._settings.is_from_start:
@@ -274,13 +344,41 @@ class Worker:
                 "For a copy in a new region, follow docs/operations/regions.md",
             )
 
-    # --- catching up --------------------------------------------------------------------------------------------------
+    # --- serving ------------------------------------------------------------------------------------------------------
+
+    def _difference(self) -> Error | None:
+        if (history := self._history) is None:
+            return None
+        loss = history.agreement.loss
+        return None if loss is None else differs(self._settings.id, loss)
+
+    def check_serving(self) -> None:
+        """Raise ReplicaDiffers if the replica may not serve."""
+        if (error := self._hold.raised or self._difference()) is not None:
+            raise error
+
+    def _condition(self, kept: int) -> ServiceCondition:
+        if (difference := self._difference()) is not None:
+            return ServiceCondition("differs", difference.what[:_MAX_DETAIL_CHARS], kept)
+        if self._hold.age_s():
+            return ServiceCondition(self._hold.state, self._hold.detail[:_MAX_DETAIL_CHARS], kept)
+        return ServiceCondition("serving", "", kept)
+
+    def reads(self, topic: str) -> bool:
+        """Return whether the replica would apply an event that is published to a topic now."""
+        if topic in self._topics.handled:
+            return True
+        status = None if self._history is None else self._history.agreement.statuses.get(self._settings.id)
+        return status is not None and topic in status.topics.handled
 
     @property
     def is_ready(self) -> bool:
         """See `Service.ready`."""
         self._has_caught_up = self._has_caught_up or self.turn.has_caught_up
-        return self._has_caught_up and not self.is_stopping
+        if not self._has_caught_up or self.is_stopping or self._hold.age_s() or self._difference():
+            return False
+        status = None if self._history is None else self._history.agreement.statuses.get(self._settings.id)
+        return self.turn.subscriber is not None or status is None or status.state == "serving"
 
     async def sync(self, timeout_s: float) -> None:
         """See `Service.sync`. A call whose subscriber ends continues with the next one."""
@@ -298,6 +396,7 @@ class Worker:
                 left_s = deadline - time.monotonic()
             else:
                 self._has_caught_up = True
+                self.check_serving()
                 return
         raise SyncTimeout(f"sync() has not finished within {timeout_s:g} s", remedy=self.obstacle())
 
@@ -310,7 +409,8 @@ class Worker:
 
         with closing(turn.sync_call(timeout_s, wake)) as call:
             while not call.is_done(is_stopped=turn.is_over or self.is_stopping):
+                self.check_serving()
                 with suppress(TimeoutError):
-                    async with asyncio.timeout(call.pause_s()):
+                    async with asyncio.timeout(min(call.pause_s(), _CHECK_S)):
                         await woken.wait()
                 woken.clear()

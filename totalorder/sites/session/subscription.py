@@ -22,6 +22,7 @@ from totalorder.sites.core.merge import Delivery
 from totalorder.sites.core.position import AFTER_ALL, FederationPosition
 from totalorder.sites.core.saved import MergeProgress, Reservation, Saved, SiteRead, current, position_unknown
 from totalorder.sites.core.schedule import Phase, Schedule, Topics, all_topics, remaining
+from totalorder.sites.federation import service_topics
 from totalorder.sites.session.directory import RETRY_S, WAIT_S
 from totalorder.sites.session.first_start import check_added_topics, locate_start
 from totalorder.sites.session.moving_home import MovingOwnership
@@ -101,8 +102,12 @@ class Subscription:
         self._slow_saves = SlowSaves()
         self._joining = current_joining()
         self._condition: ServiceCondition | None = None
-        self._names, self._known_entries = tuple(options.topics or ()), 0
-        """The topics as they were given, and the number of membership records that the file was compared with."""
+        self._services = service_topics(federation).intersection(options.topics or ())
+        """The given names that follow from the federation file, like the sites of a bare topic name."""
+        self.names = tuple(name for name in options.topics or () if name not in self._services)
+        """The other topics as they were given."""
+        self._known_entries = 0
+        """The number of membership records that the file was compared with."""
 
     # --- start --------------------------------------------------------------------------------------------------------
 
@@ -154,6 +159,9 @@ class Subscription:
 
         position = self._position = self._with_new_sites(position, topics, progress if resumes else None)
         check_added_topics(self.stream, self.topics, topics)
+        if self._services:
+            services = self._directory.federation.topics_by_site(self._services)
+            self._schedule = growth.add_service_topics(self._schedule, services)
         if self.stored is not None and self._joining.topics:  # also their events between the check and this start
             joining = self._directory.federation.topics_by_site(self._joining.topics)
             self._schedule = growth.add_service_topics(self._schedule, joining)
@@ -238,11 +246,11 @@ class Subscription:
         self._directory.check_listed(all_topics(self._schedule))
         reserved_ms = max((time_ms for time_ms, _ in former.reserved.values()), default=0) if former else 0
         position, self._schedule = growth.add_new_sites(position, self._schedule, topics, membership, reserved_ms)
-        growth.check_no_late_site(self.topics, topics, self._names, membership)
+        growth.check_no_late_site(self.topics, topics, self.names, membership)
         return position
 
     def _check_file(self, topics: Topics) -> None:
-        directory, bare = self._directory, growth.bare_topics(self._names)
+        directory, bare = self._directory, growth.bare_topics(self.names)
         self._known_entries = len(directory.membership.entries)
         growth.check_no_unlisted_site(directory.federation.ranks, topics, bare, directory.membership)
 

@@ -197,12 +197,15 @@ class DomainSubscriptionSource(DomainSource, StandbySource):
         if self.session.stored is None and self._acknowledged >= self.selection.returned:
             self._delivery.acknowledge_filtered()
 
+    def _drops_many(self) -> bool:
+        """Return whether more events may be dropped than may be unacknowledged. A group may have handled that many."""
+        return self._commits is not None or self.session.group.link is not None
+
     def _skip_in_store(self, selection: Selection) -> None:
-        """Do the same in a store, if there is a group. It may have handled more events than may be unacknowledged."""
+        """Advance a store's position past dropped events, if there can be many."""
         session = self.session
         last = selection.last_dropped
-        has_group = self._commits is not None or session.group.link is not None
-        if session.stored is None or last is None or not has_group or self.clock() < self._skip_at:
+        if session.stored is None or last is None or not self._drops_many() or self.clock() < self._skip_at:
             return
 
         self._skip_at = self.clock() + _SKIP_S

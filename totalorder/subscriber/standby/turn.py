@@ -34,6 +34,10 @@ _DEAF_S = 2.0
 """After a longer gap between two polls, this process was suspended or Kafka was unreachable."""
 
 
+class OtherTopics(SettingsError):
+    """The active process has other topics than this one."""
+
+
 class Turn:
     """One process's part in the election of an id.
 
@@ -145,7 +149,7 @@ class Turn:
             if notice is None or not self._election.note(notice, time.monotonic()):
                 continue
             if is_news and notice.kind != "release" and notice.candidate.digest != self._me.digest:
-                raise SettingsError(
+                raise OtherTopics(
                     f"Standby has other topics than the active process of {self._who}: {self._me.description!r} "
                     f"instead of {notice.candidate.description!r}",
                     remedy="Give all replicas the same topics. To change them, stop all replicas first",

@@ -1,0 +1,96 @@
+"""What a database keeps of the history, and the checks of one that has applied no event yet."""
+
+from typing import NamedTuple, TypeVar
+
+from pydantic import BaseModel
+from sqlalchemy import Connection, inspect, select
+
+from totalorder.errors import StateError
+from totalorder.service.comparison.hashes import Selection, Summary
+from totalorder.service.comparison.snapshot import chunks_of
+from totalorder.service.history.event_keys import hash_of
+from totalorder.service.history.records import Origin, Status, Topics
+from totalorder.service.own_tables import OwnTables
+from totalorder.service.program import Program
+from totalorder.service.rows.catalog import SchemaBehind
+from totalorder.service.wholeness import COPY_WHOLE
+from totalorder.service.worker.database import Database
+
+Value = TypeVar("Value", bound=BaseModel)
+FROM_BACKUP = "Start it from a backup of another replica (docs/operations/replicas.md#add-a-replica)"
+_FIRST = "the first event"
+_NO_ROWS = 0
+
+
+class Start(NamedTuple):
+    """Where a database comes from, and which topics it has in force."""
+
+    origin: Origin
+    topics: Topics
+
+
+def load(connection: Connection, own: OwnTables, kind: type[Value]) -> Value | None:
+    """Return the database's Origin, Topics or View."""
+    columns = own.history.sql.c
+    value = connection.scalar(select(columns.value).where(columns.name == kind.__name__.lower()))
+    return None if value is None else kind.model_validate_json(value)
+
+
+def save(connection: Connection, own: OwnTables, value: BaseModel) -> None:
+    """Replace one of them."""
+    table = own.history.sql
+    name = type(value).__name__.lower()
+    connection.execute(table.delete().where(table.c.name == name))
+    connection.execute(table.insert().values(name=name, value=value.model_dump_json().encode()))
+
+
+def start_of(connection: Connection, program: Program, database: Database, known: list[Status], now_ms: int) -> Start:
+    """Return a database's start. `known` has the history's statuses. Raises StateError if a new one would differ."""
+    origin = load(connection, database.own, Origin)
+    topics = load(connection, database.own, Topics)
+    if origin is not None and topics is not None:
+        return Start(origin, topics)
+
+    settings = program.settings
+    has_position = bool(database.replicas(connection))
+    has_counters = connection.execute(select(database.own.counters.sql.c.name).limit(1)).first() is not None
+    is_upgraded = has_counters or (has_position and not settings.digests)
+    origin = Origin(
+        at_ms=now_ms,
+        by=settings.id,
+        start=_FIRST if settings.is_from_start else str(settings.options["initial"]),
+        rows=None if is_upgraded else _hash_of_rows(connection, database),
+        is_upgraded=is_upgraded,
+        topics=Topics(handled=tuple(sorted(program.handlers)), own=settings.own_topic),
+    )
+    first = min((status.origin for status in known), key=lambda each: (each.at_ms, each.by), default=None)
+    if is_upgraded or first is None:
+        return Start(origin, origin.topics)
+
+    what = f"Unknown state: {settings.id!r} has applied no event, and"
+    if has_position and origin.rows not in (None, _NO_ROWS, first.rows):
+        raise StateError(f"{what} has rows and a position, so it has lost its own tables", remedy=COPY_WHOLE)
+    if len({origin.rows, first.rows} - {None}) > 1:
+        has = "no rows" if origin.rows == _NO_ROWS else "other rows"
+        raise StateError(f"{what} has {has}, unlike {first.by!r} when the service started", remedy=FROM_BACKUP)
+    is_same_start = origin.start == (_FIRST if first.is_upgraded else first.start) != "now"
+    if not is_same_start and (first.is_upgraded or any(status.has_applied for status in known)):
+        raise StateError(
+            f"{what} would start at {origin.start}, at another event than {first.by!r}", remedy=FROM_BACKUP
+        )
+    return Start(origin, first.topics)
+
+
+def _hash_of_rows(connection: Connection, database: Database) -> int | None:
+    """Return a hash that is the same on each kind of database, or None while a migration is missing."""
+    try:
+        database.read_rules(connection)
+    except SchemaBehind:
+        return None if any(inspect(connection).has_table(table.name) for table in database.tables) else _NO_ROWS
+
+    summary = Summary(Selection())
+    for table in database.tables:
+        for chunk in chunks_of(connection, table):
+            summary.add(table.name, len(table.key_fields), chunk)
+    tables = summary.sums()["tables"]
+    return hash_of(sorted(tables.items())) if tables else _NO_ROWS

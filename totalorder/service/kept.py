@@ -1,0 +1,90 @@
+"""The events and timers that a service has dropped although no caller has learned why, kept for an operator."""
+
+from sqlalchemy import Connection, func, select
+
+from totalorder.errors import EventRejected
+from totalorder.kafka.headers import Headers, encode_headers
+from totalorder.service.own_tables import LAST_KEPT, Counters
+from totalorder.service.rows import statements
+from totalorder.service.rows.tables import Stored, Table
+from totalorder.service.rows.workspace import Workspace
+
+MAX_KEPT = 10_000
+"""An event is deleted once this many later ones have been kept."""
+FAILED = "HandlerFailed"
+NO_HANDLER = "NoHandler"
+KINDS = frozenset((FAILED, NO_HANDLER, "MalformedPayload", "ConstraintViolated", "OutputTooLarge"))
+"""Of the rejections that the service makes itself. A handler's own rejection is a normal result."""
+_MAX_REASON_CHARS = 300
+
+
+def failed() -> EventRejected:
+    """Return the outcome of an event that a verdict has failed. The error itself may differ between replicas."""
+    return EventRejected("The handler has raised an error, which the service's log has", kind=FAILED)
+
+
+def count_kept(connection: Connection, table: Table) -> int:
+    """Return the number of kept events."""
+    return connection.scalar(select(func.count()).select_from(table.sql)) or 0
+
+
+class KeptLog:
+    """The kept events of one transaction. A timer has its name after a colon as its topic, and its key as its value.
+
+    Attributes:
+        added: The rows that the transaction has added.
+        is_used: Whether the table has changed.
+    """
+
+    def __init__(self, workspace: Workspace, table: Table, counters: Counters) -> None:
+        self._workspace = workspace
+        self._table = table
+        self._counters = counters.values
+        self.added: list[Stored] = []
+        self.is_used = False
+        self._written = 0
+
+    def add(
+        self,
+        event_id: int,
+        rejection: EventRejected,
+        time_ms: int,
+        topic: str,
+        value: bytes | None,
+        key: bytes | None = None,
+        headers: Headers = (),
+    ) -> None:
+        """Keep an event."""
+        self._counters[LAST_KEPT] += 1
+        self.is_used = True
+        self.added.append({
+            "number": self._counters[LAST_KEPT],
+            "id": f"{event_id:016x}",
+            "time_ms": time_ms,
+            "kind": rejection.kind,
+            "reason": ascii(rejection.reason)[1:-1][:_MAX_REASON_CHARS],
+            "topic": topic,
+            "record_key": key,
+            "record_value": value,
+            "record_headers": encode_headers(headers),
+        })  # fmt: skip
+
+    def take(self, event_id: str) -> Stored | None:
+        """Remove an event, and return it if it was kept."""
+        self.write()
+        table = self._table.sql
+        connection = self._workspace.connection
+        found = self._table.loaded(connection.execute(select(table).where(table.c.id == event_id)).all())
+        if found:
+            connection.execute(table.delete().where(table.c.id == event_id))
+            self.is_used = True
+        return found[0] if found else None
+
+    def write(self) -> None:
+        """Write the added events, and delete the oldest."""
+        if rows := self.added[self._written :]:
+            self._written = len(self.added)
+            connection = self._workspace.connection
+            statements.write(connection, self._table, "insert", (), rows, in_order=False)
+            table = self._table.sql
+            connection.execute(table.delete().where(table.c.number <= self._counters[LAST_KEPT] - MAX_KEPT))
