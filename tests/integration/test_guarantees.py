@@ -161,7 +161,7 @@ def test_concurrent_handlers_overlap_only_for_different_keys(shop):
             started.set()
             released.wait(JOB_BOUND_S)
 
-    with shop.service(topics, handler=handle, run={"concurrency": 2}) as service:
+    with shop.service(topics, handler=handle, run={"concurrency": 2, "keys": lambda event: [event.key]}) as service:
         shop.publish(orders, b"slow", key=b"4711")
         assert started.wait(JOB_BOUND_S)
         shop.publish(payments, b"same key", key=b"4711")

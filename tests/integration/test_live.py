@@ -87,7 +87,7 @@ def test_concurrent_handlers_are_replaced_and_sync_without_the_job(broker, new_t
         connection.execute("INSERT INTO effects VALUES (?)", [int(event.value)])
 
     def serve(subscriber, numbers):
-        running = pool.submit(subscriber.run, handle, concurrency=3)
+        running = pool.submit(subscriber.run, handle, concurrency=3, keys=lambda event: [event.key])
         for number in numbers:
             producer.send(topic, key=b"%d" % number, value=b"%d" % number).get(60)
         subscriber.sync(60)

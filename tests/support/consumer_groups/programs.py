@@ -40,7 +40,8 @@ def serve(write, topics, group, servers, domain, concurrency=None, **_):
 
     where = {"domain": domain, "bootstrap_servers": servers, "start_timeout_s": 240}
     with to.Subscriber(topics, id=group, group_id=group, live=True, initial="earliest", **where) as subscriber:
-        subscriber.run(lambda event: write(event.value), concurrency=concurrency)
+        options = {"concurrency": concurrency, "keys": lambda event: [event.key]} if concurrency else {}
+        subscriber.run(lambda event: write(event.value), **options)
 
 
 if __name__ == "__main__":

@@ -43,7 +43,8 @@ def main(kind, nonce, folder, dead_letters, **options):
         options["positions"] = SqlitePositions(f"{folder}/effects.db")
     with Subscriber(id=kind, nonce=nonce, live=True, initial="earliest", **options) as subscriber:
         retry = Retry(times=ATTEMPTS - 1, first_s=0.01)
-        subscriber.run(handle, retry=retry, park=dead_letters, concurrency=2 if kind == "concurrent" else None)
+        overlap = {"concurrency": 2, "keys": lambda event: [event.key]} if kind == "concurrent" else {}
+        subscriber.run(handle, retry=retry, park=dead_letters, **overlap)
 
 
 if __name__ == "__main__":

@@ -55,7 +55,7 @@ def crash(servers, root):
         raise RuntimeError("not yet")
 
     rows(root, "CREATE TABLE seen (number INTEGER)")
-    pool(servers, root).run(handle, concurrency=4, retry=to.Retry(times=100))
+    pool(servers, root).run(handle, concurrency=4, keys=lambda event: [event.key], retry=to.Retry(times=100))
 
 
 def main(root):

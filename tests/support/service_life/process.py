@@ -143,6 +143,8 @@ class Process:
 
     def _run_options(self) -> dict[str, object]:
         options = {name: getattr(self._service, name) for name in OF_RUN}
+        if self._service.concurrency is not None:
+            options["keys"] = lambda event: [event.key]
         return options | {"retry": to.Retry(times=2) if self._service.retry else None, "signals": False}
 
     def _serve(self) -> None:

@@ -189,12 +189,13 @@ class Applier:
                 self._rules_due_at = time.monotonic() + _RULES_S
 
             batch = self._batch_class(self._program, Workspace(connection, self._rules), events, self._limits.timers)
+            database_errors: tuple[type[Exception], ...] = (*self._store.failures, StoreUnavailable, CommitUnknown)
             try:
                 count = batch.apply(rejection)
                 applied = events if count == len(events) else events.split(count)[0]
                 self._subscriber.ack(applied, within=connection)
                 self._commit(connection)
-            except (*self._store.failures, StoreUnavailable, CommitUnknown) as error:
+            except database_errors as error:
                 if not is_violation(error) and cause_of(error) is not Cause.LOCKED:
                     self._limits.note_failure(len(events))
                 raise

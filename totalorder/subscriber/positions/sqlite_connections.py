@@ -101,7 +101,7 @@ class _Connection(sqlite3.Connection):
         was_altered = self._usage.is_altered
         cursor = self.cursor()
         cursor.row_factory = None
-        rows = cursor.execute(statement).fetchall()
+        rows: list[Any] = cursor.execute(statement).fetchall()
         self._usage.is_altered = was_altered
         return rows
 

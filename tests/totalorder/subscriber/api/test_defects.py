@@ -135,7 +135,7 @@ def test_defect_during_start_up_is_reported(monkeypatch: pytest.MonkeyPatch) -> 
     with pytest.raises(Defect) as failed:
         sim.subscriber("a", transport=transport)
     assert_reported(
-        failed.value, "does not hold: assert self._takeover is not None (totalorder.subscriber.session.session, line"
+        failed.value, "does not hold: assert takeover is not None (totalorder.subscriber.session.session, line"
     )
     assert transport.closed
 

@@ -50,7 +50,7 @@ def test_only_events_that_share_a_key_wait_for_each_other(monkeypatch, source, i
     assert system.rest() == []
 
 
-def test_the_default_key_is_the_record_key_and_an_event_without_one_runs_alone(system):
+def test_record_keys_serve_as_keys_and_an_event_without_one_runs_alone(system):
     system.start(0)
     for key in (b"x", b"x", b"y", None, b"z"):
         system.publish(1, key)
@@ -60,7 +60,7 @@ def test_the_default_key_is_the_record_key_and_an_event_without_one_runs_alone(s
         await system.until(lambda: done or number(event))
         done.append(number(event))
 
-    system.run(handle, keys=None)
+    system.run(handle, keys=lambda event: None if event.key is None else [event.key])
     assert done == [2, 0, 1, 3, 4]
 
 

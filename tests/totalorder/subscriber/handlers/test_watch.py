@@ -81,5 +81,6 @@ def test_the_event_that_hangs_in_a_batch_is_named_and_not_the_first(concurrency,
         for value in "012":
             sim.write("a", value, key=b"same")
         await_ready(subscriber, 3)
-        subscriber.run(handle, batch_size=10, concurrency=concurrency)
+        keys = (lambda event: [event.key]) if concurrency else None
+        subscriber.run(handle, batch_size=10, concurrency=concurrency, keys=keys)
     assert (named, begun[-1] > 0) == ([b"0", b"1", b"2"], True)
