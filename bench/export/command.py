@@ -109,7 +109,7 @@ def _copy(
 def _latencies(cluster: Cluster, processes: Processes, seconds: int) -> dict[str, Any]:
     servers, exports = cluster.servers, {}
     for name, line in (("active", "exporting to"), ("standby", "is a standby")):
-        exports[name] = copiers.export(processes, name, servers, _DOMAIN, "out", *TOPICS, "--standby")
+        exports[name] = copiers.export(processes, name, servers, _DOMAIN, "out", *TOPICS, "--standby", "--start", "now")
         processes.until_logged(exports[name], line, what="Starting an export", timeout_s=3 * READY_TIMEOUT_S)
     with ExitStack() as stack:
         receivers = {"live Reader": stack.enter_context(cluster.receiver("live", _DOMAIN))}

@@ -204,7 +204,7 @@ class _Trials:
         file = self._deployment.write_file(self._regions.members, links)
 
         def export(name: str, release: Path | None, *flags: str) -> Process:
-            words = [*_TOPICS, f"--federation={file}", f"--home={_NEAR}", *self._target(name), *flags]
+            words = [*_TOPICS, f"--federation={file}", f"--home={_NEAR}", *self._target(name), "--start=now", *flags]
             return self._processes.start_command(name, "export", *words, release=release)
 
         def direct(name: str, release: Path | None, **options: Any) -> Process:

@@ -99,7 +99,7 @@ class Deployment:
     @contextmanager
     def exporting(self, reading: Reading) -> Iterator[tuple[Process, Reading]]:
         """Runs an export with the reading's id. Yields it and the description of a plain consumer of its topic."""
-        flags = ("--id", reading.id, "--to", reading.id, "--partitions", str(EXPORT_PARTITIONS))
+        flags = ("--id", reading.id, "--to", reading.id, "--partitions", str(EXPORT_PARTITIONS), "--start", "now")
         process = self.start("export", "exporting to", *self.topics, *flags)
         yield process, replace(reading, way="plain", topics=(reading.id,), each=EXPORT_PARTITIONS)
         self.stop(process)

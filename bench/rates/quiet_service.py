@@ -34,7 +34,7 @@ def _run(topics: Sequence[str], concurrency: int | None = None, **options: Any) 
 
     with to.Subscriber(topics, live=True, initial="earliest", **options) as subscriber:
         _start_reporting()
-        subscriber.run(_handle, concurrency=concurrency)
+        subscriber.run(_handle, concurrency=concurrency, keys=(lambda event: [event.key]) if concurrency else None)
 
 
 def _run_async(topics: Sequence[str], **options: Any) -> None:

@@ -7,6 +7,7 @@ import json
 import sys
 import time
 from collections.abc import Callable
+from functools import partial
 from itertools import count, islice
 from pathlib import Path
 from typing import Any
@@ -45,7 +46,7 @@ WAYS: dict[str, tuple[Callable[[Subscriber[Any], int], None], dict[str, Any]]] =
     "batches": (_poll_batches, {}),
     "iterator": (_iterate, {}),
     "run": (_run, {}),
-    "concurrent": (lambda subscriber, events: _run(subscriber, events, concurrency=4), {}),
+    "concurrent": (partial(_run, concurrency=4, keys=lambda event: [event.key]), {}),
     "filtered": (_filter, {"where": _ONE_TOPIC}),
     "earliest": (_run, {"initial": "earliest"}),
 }
