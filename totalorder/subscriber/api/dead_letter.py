@@ -231,13 +231,15 @@ class DeadLetterWriter:
             self._transport.send(at, _ANNOUNCEMENT_PREFIX + topic.encode(), b"{}")
 
     def _check_lasts(self, topic: str) -> None:
-        """Raise SettingsError unless the cleanup policy is exactly "compact". Log a warning if ACLs hide the policy."""
+        """Raise SettingsError unless the cleanup policy is exactly "compact"."""
         cleanup = self._transport.cleanup(topic)
         if cleanup is None:
-            LOG.warning(
-                "ACLs hide the settings of Kafka topic %r: if it is not compacted, parked events will expire", topic
+            raise SettingsError(
+                f"Cannot check the dead-letter topic: ACLs hide the cleanup.policy of {topic!r}. Unless it is "
+                "compacted, parked events would expire unnoticed",
+                remedy="Grant this user DescribeConfigs on the topic",
             )
-        elif cleanup != {"compact"}:
+        if cleanup != {"compact"}:
             raise SettingsError(
                 f"Invalid dead-letter topic: park is {topic!r}, which is not compacted "
                 f"(cleanup.policy={','.join(sorted(cleanup))}). It may hold ordinary events, and parked events would "

@@ -5,7 +5,6 @@ from typing import Any
 
 import pytest
 from harness.handler_apis import HandlerApi, rest, sim_with
-from harness.logs import by_us
 from sim.receipts import receipts_of
 from sim.small_domain import Simulation
 
@@ -163,6 +162,7 @@ def test_subscriber_stays_usable_after_an_invalid_dead_letter_topic(caplog: pyte
     [
         ("delete", "'s.parked', which is not compacted .cleanup.policy=delete.. It may .*totalorder parked create"),
         ("compact,delete", "cleanup.policy=compact,delete"),
+        ("", "ACLs hide the cleanup.policy of 's.parked'.*Grant this user DescribeConfigs"),
     ],
 )
 def test_dead_letter_topic_with_an_unsuitable_cleanup_policy_is_refused(
@@ -175,17 +175,6 @@ def test_dead_letter_topic_with_an_unsuitable_cleanup_policy_is_refused(
         api.run(sim, refuse(b"b2"), park=PARKING)
     assert parked(sim) == []
     assert len(rest(sim)) == 3
-
-
-def test_unreadable_cleanup_policy_causes_one_warning(api: HandlerApi, caplog: pytest.LogCaptureFixture) -> None:
-    sim = sim_to_park(3)
-    sim.kafka.policies[PARKING] = ""
-    api.run(sim, refuse(b"b2"), park=PARKING)
-    assert len(parked(sim)) == 1
-    warnings = [line for line in by_us(caplog) if "ACLs" in line]
-    assert warnings == [
-        "ACLs hide the settings of Kafka topic 's.parked': if it is not compacted, parked events will expire"
-    ]
 
 
 def test_a_notice_of_loss_is_not_parked(api: HandlerApi) -> None:
