@@ -576,7 +576,12 @@ def test_restart_without_pending_events_does_not_hide_a_restored_database(file: 
         subscriber(sim, file)
 
 
-def test_id_with_deliveries_and_no_row_is_refused_or_adopted(shop: Shop) -> None:
+@pytest.mark.parametrize("passes_early_check", [False, True])
+def test_id_with_deliveries_and_no_row_is_refused_or_adopted(
+    shop: Shop, passes_early_check: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if passes_early_check:  # as if the previous process had delivered its first event after that check
+        monkeypatch.setattr("totalorder.subscriber.positions.store_sync.StoreSync.check_resumable", lambda *_: None)
     sim = Simulation()
     mine = sim.subscriber("a")
     publish(sim, *"123")
