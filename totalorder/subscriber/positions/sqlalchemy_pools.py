@@ -34,12 +34,14 @@ def adapt_to_poolers(engine: Engine) -> None:
 def _stop_preparing_if_pooled(connection: Any, record: Any) -> None:
     """A pooler gives its client a process id of its own, for cancellations."""
     driver = record.driver_connection
+    threshold = driver.prepare_threshold
+    driver.prepare_threshold = None  # also for this statement; SQLAlchemy's asyncio cursor has no `prepare=`
     with closing(connection.cursor()) as cursor:
-        cursor.execute("SELECT pg_backend_pid()", prepare=False)
+        cursor.execute("SELECT pg_backend_pid()")
         is_pooled = cursor.fetchone()[0] != driver.info.backend_pid
     connection.rollback()
-    if is_pooled:
-        driver.prepare_threshold = None
+    if not is_pooled:
+        driver.prepare_threshold = threshold
 
 
 class Connections:
