@@ -34,7 +34,9 @@ def adapt_to_poolers(engine: Engine) -> None:
 def _stop_preparing_if_pooled(connection: Any, record: Any) -> None:
     """A pooler gives its client a process id of its own, for cancellations."""
     driver = record.driver_connection
-    threshold = driver.prepare_threshold
+    if (threshold := driver.prepare_threshold) is None:
+        return  # the statement would wait for a free server connection
+
     driver.prepare_threshold = None  # also for this statement; SQLAlchemy's asyncio cursor has no `prepare=`
     with closing(connection.cursor()) as cursor:
         cursor.execute("SELECT pg_backend_pid()")
