@@ -70,8 +70,8 @@ def opened(name, root):
         yield domain
 
 
-def history(domain):
-    with to.Reader(TOPICS, domain="shop", bootstrap_servers=domain.servers, until="now") as reader:
+def history(domain, **options):
+    with to.Reader(TOPICS, domain="shop", bootstrap_servers=domain.servers, until="now", **options) as reader:
         return [row(event) for event in reader]
 
 
@@ -334,7 +334,7 @@ def test_a_checkpoint_at_a_uri_whose_early_stamps_have_expired_continues_and_rec
             admin.delete_records({TopicPartition("shop.stamps", at): 8 + at for at in range(4)})
         location = {"checkpoint_dir": domain.checkpoint.as_uri()}
         upgrade(domain.settings(domain.servers, **location), tables=domain.tables.as_uri(), spark=spark, settle_s=0.1)
-        remaining = history(domain)
+        remaining = history(domain, on_lost="skip")
         assert 150 < len(remaining) < STAMPED
         assert remaining == domain.story["order"][-len(remaining) :]
         order = check_delivery(domain, spark, ["billing"], **location)
