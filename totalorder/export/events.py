@@ -27,6 +27,7 @@ from totalorder.subscriber.live_position import LiveMismatch, RecordRef, compare
 from totalorder.subscriber.monitoring.monitor import Changed
 from totalorder.subscriber.positions.kafka import KafkaPositions, KafkaTransaction
 from totalorder.subscriber.positions.store import Holder, Storable
+from totalorder.subscriber.positions.store_sync import RowMismatch
 from totalorder.subscriber.session.resume.completeness import HistoryCompacted, HistoryIncomplete, LateTopic
 
 _COMPLETE = "complete"
@@ -255,10 +256,11 @@ class EventFeed:
             remedy = f"{NEW_TOPIC}. To add it from now on, run this command once with `--reset --start saved`"
             raise SettingsError(error.what, remedy=remedy) from None
         except StateError as error:
-            if not topic.is_active or store.start != SAVED or isinstance(error, WireError | HistoryLost):
+            is_checked = topic.is_active or isinstance(error, RowMismatch)  # this may precede the takeover
+            if not is_checked or store.start != SAVED or isinstance(error, WireError | HistoryLost):
                 raise
             # The topic has passed its checks, so the subscription does not match the saved position.
-            if topic.saved is None:
+            if (topic.saved if topic.is_active else topic.read()) is None:
                 raise SettingsError(
                     f"Id is in use: {settings.id!r} has received events, but not for {topic.name}",
                     remedy="Each ordered topic needs its own --id. To move this id to the new topic, give a start, "

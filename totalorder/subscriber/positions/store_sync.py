@@ -37,6 +37,10 @@ MISSING = "Stored position is missing"
 _START_NOW = 'start="now" (--start now) discards all pending events and starts with new ones'
 
 
+class RowMismatch(StateError):
+    """The id's row is missing, or is older than its position in Kafka."""
+
+
 def without_store(id: str) -> SettingsError:  # noqa: A002
     """Return the error for a missing store. Kafka's position lags the store's, so events could take effect twice."""
     return SettingsError(
@@ -239,8 +243,8 @@ class StoreSync:
         if position < kafka:
             raise self._out_of_date(position, kafka)
 
-    def _missing(self, kafka: Position, delivered_g: int) -> StateError:
-        return StateError(
+    def _missing(self, kafka: Position, delivered_g: int) -> RowMismatch:
+        return RowMismatch(
             f"{MISSING}: {self._store} has no position for subscriber {self._id!r}, which may have received events up "
             f"to g {delivered_g}",
             remedy="Check whether the database was replaced or restored from a backup. To rebuild it, restore a dump "
@@ -248,8 +252,8 @@ class StoreSync:
             f"before, adopt=True resumes after its acknowledged position, {kafka}",
         )
 
-    def _out_of_date(self, position: Position, kafka: Position) -> StateError:
-        return StateError(
+    def _out_of_date(self, position: Position, kafka: Position) -> RowMismatch:
+        return RowMismatch(
             f"Stored position is out of date: {self._store} has subscriber {self._id!r} at {position}, but Kafka has "
             f"{kafka}. The database may have been restored from a backup. Events in between will not be redelivered",
             remedy=f"Read the missing events with a Reader, from {position} through {kafka}, and call repair() in "
