@@ -95,8 +95,8 @@ class Service:
         collector: Reports the metrics of this process while it is the active one.
         **options: Arguments of Subscriber (docs/reference/options.md), such as `domain`, `bootstrap_servers` and
             `kafka`. The defaults are `live=True`, `initial="complete"` and `max_buffered=10_000`. In a region, pass
-            `export`, and its ordered topic as `topics`. `code_version` names the release. By default, it is a checksum of
-            the files of the handlers, their payloads and the models.
+            `export`, and its ordered topic as `topics`. `code_version` names the release. By default, it is a checksum
+            of the files of the handlers, their payloads and the models.
 
     Raises:
         SettingsError: An argument is invalid, or a model would let replicas differ. The message names the column.
@@ -189,8 +189,8 @@ class Service:
         """Return a decorator that makes `handler(key, state)` run when a timer of `State.set_timer` is due.
 
         It is a handler like those of `on`, and its payload is the timer's key. `state.time` is the brokers' time at
-        which the timer fires, or that of the first event after it. A
-        rejection drops the handler's changes, and the timer does not fire again.
+        which the timer fires, or that of the first event after it. A rejection drops the handler's changes, and the
+        timer does not fire again.
 
         Args:
             name: The timers' name: 1 to 64 characters from A-Z a-z 0-9 . _ -.

@@ -42,7 +42,7 @@ class ServiceClients(Protocol):
         """During a block, call `step` before the domain counts as idle, and again while it returns 0."""
 
     def note_bug(self, error: BaseException | None, interrupt: Callable[[BaseException], None]) -> None:
-        """Note a handler's error, or None once the replica has passed it. `interrupt` raises it in the waiting calls."""
+        """Note a handler's error, or None once the replica has passed it. `interrupt` ends the waiting calls."""
 
 
 DOMAINS: dict[str, Callable[[Any], Clients]] = {}

@@ -179,7 +179,7 @@ class SimJob:
             record.partition,
             record.offset,
             record.timestamp_ms,
-            "" if control else topic_of(record, self.domain.topic_by) or "",
+            "" if control else topic_of(record, self.domain.topic_by, self.names.services) or "",
             zlib.crc32(record.value) if record.value is not None else 0,
             (record.value or b"") if control else None,
             slice_,

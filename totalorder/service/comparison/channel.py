@@ -141,7 +141,7 @@ def open_channel(
         expected = _expected(name, [*local, *direct], replicas)
         topic = own or DomainTopics(domain=places[0][0]).services
         if not transports[0].partitions(topic):
-            remedy = "For replicas of 0.11.0, give their `own_topic` as --topic. In regions, give a --home that has a replica"
+            remedy = "For replicas of 0.11.0, give their `own_topic` as --topic. In regions, give a replica's --home"
             raise SettingsError(f"Unknown topic: no worker has created {topic}", remedy=remedy)
         yield Channel(name, topic, transports, expected)
 

@@ -144,10 +144,8 @@ class Applier:
                     return False
                 continue
 
-            settings = self._program.settings
-            if self._gate.topics is not topics and settings.subscribed(self._gate.topics) != settings.subscribed(
-                topics
-            ):
+            subscribed = self._program.settings.subscribed
+            if self._gate.topics is not topics and subscribed(self._gate.topics) != subscribed(topics):
                 return False  # without a further poll, which could move the position past a new topic's events
             attempts = _Attempts(time.monotonic())
             waiting = waiting.split(count)[1]
@@ -186,6 +184,7 @@ class Applier:
             workspace = Workspace(connection, self._rules)
             next_tick_ms = None if self._chores.next_tick is None else self._chores.next_tick.time_ms
             batch = MessageBatch(self._program, workspace, events, facts, self._limits.timers, next_tick_ms)
+            database_errors: tuple[type[Exception], ...] = (*self._store.failures, StoreUnavailable, CommitUnknown)
             try:
                 count = batch.apply(attempts.refusals)
                 kept = count_kept(connection, self._database.own.kept) if batch.kept.is_used else self.kept
@@ -193,7 +192,7 @@ class Applier:
                 applied = events if count == len(events) else events.split(count)[0]
                 self._subscriber.ack(applied, within=connection)
                 self._commit(connection)
-            except (*self._store.failures, StoreUnavailable, CommitUnknown) as error:
+            except database_errors as error:
                 if not isinstance(error, CommitUnknown):
                     self._gate.note_rollback()
                 if not is_violation(error) and cause_of(error) is not Cause.LOCKED:
