@@ -257,12 +257,13 @@ def kept(
     as_json: Json = False,
 ) -> None:
     """Prints a line for each kept event."""
+    from totalorder.cli.subscribe import bytes_field
     from totalorder.service.history import commands
 
     for row in commands.kept_events(name, database):
         key, value = row.pop("record_key"), row.pop("record_value")
         if as_json:
-            print(json_line(row | json_bytes("key", key) | json_bytes("value", value)))
+            print(json_line(row | bytes_field("key", key) | bytes_field("value", value)))
             continue
         when = datetime.fromtimestamp(min(max(row["time_ms"], 0) // 1000, 1 << 37), UTC)
         _print([f"{row['id']}  {when:%FT%TZ}  {row['topic']}  {row['kind']}: {row['reason']}"])

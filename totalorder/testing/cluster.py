@@ -1,7 +1,6 @@
 """A SimKafka and its job that any thread may use, and the Kafka clients of one Subscriber on them."""
 
 import random
-import re
 import threading
 import time
 from collections.abc import Collection, Mapping, Sequence
@@ -13,6 +12,7 @@ from totalorder.kafka.topic_ids import NamedPartition
 from totalorder.kafka.transport import Partition, Record
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.subscriber import Subscriber
+from totalorder.subscriber.reading.topic_filter import TopicFilter
 from totalorder.subscriber.standby.election import key_of
 from totalorder.testing.job import HEARTBEAT_MS, DomainSettings, SimJob
 from totalorder.testing.kafka import SimCrash, SimKafka, SimTransport
@@ -166,7 +166,8 @@ class _Client:
 class _DomainEnds(_Client):
     def ends(self, topics: Collection[str], pattern: str | None, _topic_by: str) -> dict[Source, int]:
         with self._cluster.changed:
-            names = [name for name in self._cluster.job.event_topics if name in topics or _matches(pattern, name)]
+            job = self._cluster.job
+            names = filter(TopicFilter(tuple(topics), pattern, domain=job.names.domain).selects, job.event_topics)
             counts, ids = self._kafka.topics, self._kafka.ids
             partitions = [Partition(name, number, ids[name]) for name in names for number in range(counts[name])]
             return {at.source: self._kafka.end(at) for at in partitions}
@@ -174,10 +175,6 @@ class _DomainEnds(_Client):
     def first_records(self, ranges: Mapping[Source, tuple[int, int]]) -> dict[Source, int]:
         """Every offset has a record."""
         return {source: begin for source, (begin, _) in ranges.items()}
-
-
-def _matches(pattern: str | None, name: str) -> bool:
-    return pattern is not None and re.fullmatch(pattern, name) is not None
 
 
 class _LogReader(_Client):

@@ -19,5 +19,5 @@ def url(request, databases):
 
 @pytest.fixture
 def domain():
-    with MemoryDomain(domain="shop") as domain:
+    with MemoryDomain(domain="shop", raise_errors=False) as domain:
         yield domain

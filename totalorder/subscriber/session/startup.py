@@ -275,7 +275,8 @@ class Takeover:
         if self._stored is None and not self._former:
             return []  # without a store, an id that has unsubscribed starts again at the present
         unbroken = self._history.unbroken(saved) | self._joining_topics(saved.position)
-        patterns = [TopicFilter(pattern=pattern) for pattern in saved.position.patterns.values() if self._former]
+        former = saved.position.patterns.values() if self._former else ()
+        patterns = [TopicFilter(pattern=pattern, domain=self._options.domain) for pattern in former]
         return [name for name in topics if name not in unbroken and not any(one.selects(name) for one in patterns)]
 
     def _joining_topics(self, saved: AcknowledgedProgress) -> frozenset[str]:

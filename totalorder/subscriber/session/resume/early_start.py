@@ -192,7 +192,8 @@ class EarlyStart:
         if pattern is None and not position.topics:
             return Ahead(position.g)
 
-        choice = TopicFilter(tuple(position.topics.values())) if pattern is None else TopicFilter(pattern=pattern)
+        listed = tuple(position.topics.values()) if pattern is None else ()
+        choice = TopicFilter(listed, pattern, domain=self._options.domain)
         found = self._unstamped(saved.ahead, origin, choice, through_batch)
         return Ahead(position.g) if found is None or found.g < position.g else found
 

@@ -202,7 +202,8 @@ class StartPoints:
         own = [one for one in self._history.answers if isinstance(one, Grant) and one.id == grant.id]
         sets = [grant.topics, *(one.topics for one in own), *([tuple(saved.topics.values())] if saved else [])]
         patterns = saved.patterns.values() if saved else ()
-        choices = [*map(TopicFilter, sets), *(TopicFilter(pattern=pattern) for pattern in patterns)]
+        domain = self._options.domain
+        choices = [*map(TopicFilter, sets), *(TopicFilter(pattern=each, domain=domain) for each in patterns)]
 
         found = self._waiting.resolver(self._history.answers).resolve(position, choices)
         self._waiting.restart()
