@@ -96,4 +96,6 @@ async def report(_: Request, error: to.Error) -> JSONResponse:
         return JSONResponse({"detail": "Not Found"}, 404)
     if isinstance(error, to.EventRejected):
         return JSONResponse({"detail": error.reason}, 409)
+    if isinstance(error, to.HandlerFailed):  # a repeat would get the same failure
+        return JSONResponse({"detail": "The payment has failed."}, 500)
     return JSONResponse({"detail": "Temporarily unavailable. Repeat the request, with the same payment id."}, 503)

@@ -10,7 +10,7 @@ Any producer publishes the events, as JSON:
 
 A hold expires after 15 minutes. A confirmation publishes an event to `shipments`. To try it:
 
-    totalorder dev deliveries holds confirmations releases delistings shipments stock.own --domain warehouse
+    totalorder dev deliveries holds confirmations releases delistings shipments --domain warehouse
 """
 
 from datetime import datetime, timedelta
@@ -72,7 +72,6 @@ stock = to.Service(
     "stock",
     models=Base,
     create_tables=True,
-    own_topic="stock.own",
     outputs=["shipments"],
     database=environ.get("DATABASE_URL", "sqlite:///stock.db"),
     replica=environ.get("REPLICA"),  # each database needs its own name

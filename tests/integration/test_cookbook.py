@@ -27,7 +27,7 @@ from totalorder.local.broker import LocalBroker
 
 pytestmark = pytest.mark.broker
 SHOP = ("customers", "orders", "prices", "discounts", "invoices")
-WAREHOUSE = ("deliveries", "holds", "confirmations", "releases", "delistings", "shipments", "stock.own")
+WAREHOUSE = ("deliveries", "holds", "confirmations", "releases", "delistings", "shipments")
 COOKBOOK = Path(__file__).parents[2] / "docs/cookbook"
 NewTopic = Callable[..., str]
 

@@ -17,7 +17,7 @@ from harness.thread_sequencer import ThreadSequencer
 from kafka import TopicPartition
 from services.databases import Databases, sql
 from services.replicas import Replicas, under_load
-from services.running import Account
+from services.running import Account, deposit
 from waiting import BOUND_S, wait_until
 
 import totalorder as to
@@ -27,10 +27,13 @@ pytestmark = [pytest.mark.broker, pytest.mark.slow]
 PAGE = Path(__file__).parents[2] / "docs/operations/replicas.md"
 
 
+def section(title):
+    return PAGE.read_text(encoding="utf-8").partition(f"\n## {title}\n")[2].partition("\n## ")[0]
+
+
 def steps_of(title):
     """Return the text of each numbered step."""
-    section = PAGE.read_text(encoding="utf-8").partition(f"\n## {title}\n")[2].partition("\n## ")[0]
-    return re.split(r"^\d\. ", section, flags=re.MULTILINE)[1:]
+    return re.split(r"^\d\. ", section(title), flags=re.MULTILINE)[1:]
 
 
 @pytest.fixture(scope="module")
@@ -40,10 +43,10 @@ def databases(tmp_path_factory):
 
 
 class Operator(Replicas):
-    """Runs the page's commands with local addresses and topics."""
+    """Runs the page's commands with local addresses."""
 
     def __init__(self, domain, databases, admin):
-        super().__init__(domain, topic=domain.events, own_topic=domain.own)
+        super().__init__(domain, topic=domain.events, own_topic=None)
         self.domain = domain
         self.urls = {name: databases.new("postgresql") for name in ("eu", "us", "us2")}
         self._admin = admin
@@ -61,7 +64,6 @@ class Operator(Replicas):
         }
         for written in re.findall(r"^ {4,}(?:\$ )?((?:totalorder|pg_dump) .*)", step, re.MULTILINE):
             local = re.sub(r"(\S+)://bank@db\.(\w+)\S+", self._local_url, written)
-            local = local.replace("ledger.own", self.domain.own)
             command = ["bash", "-o", "pipefail", "-c", local]
             ended = subprocess.run(command, env=os.environ | environment, capture_output=True, text=True, timeout=90)
             assert ended.returncode == ("differ" in ended.stdout), ended.stdout + ended.stderr
@@ -88,10 +90,10 @@ class Operator(Replicas):
 @pytest.fixture
 def operator(broker, kafka_admin, new_topic, unique_name, databases):
     """An operator of a domain that is under load."""
-    topics = {"events": new_topic("events"), "own": new_topic("ledger.own")}
-    domain = SimpleNamespace(domain=unique_name("bank"), bootstrap_servers=broker.bootstrap_servers, **topics)
+    events = new_topic("events")
+    domain = SimpleNamespace(domain=unique_name("bank"), bootstrap_servers=broker.bootstrap_servers, events=events)
     with (
-        ThreadSequencer(broker.bootstrap_servers, domain.domain, topics.values(), partitions=1),
+        ThreadSequencer(broker.bootstrap_servers, domain.domain, [events], partitions=1),
         Operator(domain, databases, kafka_admin) as operator,
         under_load(operator.deposit),
     ):
@@ -122,13 +124,39 @@ def test_a_replica_is_repaired_from_another(operator):
     for name in ("eu", "us"):
         operator.start(name, operator.urls[name])
     sql(operator.urls["us"], "UPDATE accounts SET balance = 1000 WHERE name = 'ann'")
-    found = operator.run(PAGE.read_text(encoding="utf-8").partition("\n## Add")[0])
+    found = operator.run(section("Compare the replicas"))
     assert found.endswith("\naccounts (name=ann): ledger.eu ≠ ledger.us\n")
 
     operator.stop("us")
     operator.run(copy)
     operator.start_as_in(start)
     assert operator.run(end_and_compare).startswith("All 2 replicas are equal.")
+
+
+def test_a_held_event_is_failed_kept_and_retried(operator):
+    def count_kept():
+        return sql(operator.urls["us"], "SELECT count(*) FROM totalorder_ledger_kept")
+
+    for name in ("eu", "us"):
+        operator.start(name, operator.urls[name])
+    offset = operator.deposit({"to": "ann"})
+
+    failed = operator.run(section("A held replica"))
+    (kept_id,) = re.findall(rf"@{offset}\. It is kept as (\w+), and the replicas continue", failed)
+    listing, retry = re.findall(r"^    totalorder .*", section("Kept events"), re.MULTILINE)
+    wait_until(lambda: kept_id in operator.run(listing), "the event is listed")
+
+    for name in ("eu", "us"):
+        operator.stop(name)
+        operator.start(name, operator.urls[name], deposit_one_by_default, code_version="fixed")
+    assert count_kept() == [(1,)]
+    operator.run(re.sub(r"\w{16}$", kept_id, retry))
+    wait_until(lambda: count_kept() == [(0,)], "the event is applied")
+    assert sql(operator.urls["us"], "SELECT balance FROM accounts WHERE name = 'ann'") == [(1,)]
+
+
+def deposit_one_by_default(payment: dict, state):
+    return deposit({"amount": 1} | payment, state)
 
 
 def deposit_with_a_fee(payment: dict, state) -> None:

@@ -7,7 +7,7 @@ import signal
 import subprocess
 import sys
 import threading
-from collections import Counter
+from collections import Counter, deque
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager, suppress
 from itertools import count
@@ -30,7 +30,7 @@ from totalorder.sinks.settings import LineageSettings
 from totalorder.streaming.runner import Sequencer
 
 pytestmark = [pytest.mark.broker, pytest.mark.spark, pytest.mark.slow]
-TOPICS = ("deliveries", "holds", "confirmations", "releases", "delistings", "shipments", "stock.own")
+TOPICS = ("deliveries", "holds", "confirmations", "releases", "delistings", "shipments")
 HOLD_MS = 1_000
 PRODUCTS = ("lamp", "desk", "sofa")
 
@@ -109,14 +109,21 @@ def customers(servers, names):
 def replay(events):
     """Apply the rules to dictionaries. Returns the tables, the shipments and what has happened how often."""
     stock, holds, due, shipments, seen = {}, {}, {}, [], Counter()
+    ticks = deque(time_ms for _, time_ms, value in events if value.get("kind") == "tick")
     for topic, time_ms, value in events:
+        if value.get("kind") == "tick":
+            now_ms = ticks.popleft()
+        elif topic in ("services", "shipments"):
+            continue
+        else:
+            now_ms = min(time_ms, ticks[0]) if ticks else time_ms
+        for expired in [name for name in holds if due[name] <= now_ms]:
+            del holds[expired]
+            seen["expired"] += 1
+
         order, sku = value.get("order"), value.get("sku")
         held = sum(quantity for name, quantity in holds.values() if name == sku)
-        if topic == "stock.own" and value["kind"] == "tick":
-            for expired in [name for name in holds if due[name] <= time_ms]:
-                del holds[expired]
-                seen["expired"] += 1
-        elif topic == "deliveries":
+        if topic == "deliveries":
             stock[sku] = stock.get(sku, 0) + value["quantity"]
         elif topic == "holds" and stock.get(sku, 0) - held >= value["quantity"]:
             holds[order] = sku, value["quantity"]
@@ -221,11 +228,11 @@ def test_tables_and_shipments_equal_a_replay_through_kills(
             return all(sql(url, f"SELECT count(*) FROM totalorder_stock_{table}") == [(0,)] for url in urls.values())
 
         # The replicas respond to a comparison only when they have applied all earlier events.
-        assert compare("stock", names["stock.own"], timeout_s=BOUND_S, **where).verdict == "equal"
+        assert compare("stock", timeout_s=BOUND_S, **where).verdict == "equal"
         wait_for(lambda: is_idle("timers") and is_idle("outbox"), "all holds have expired, and all outboxes are empty")
 
-    with to.Reader(list(names.values()), until="end", **where) as reader:
-        topics = {name: topic for topic, name in names.items()}
+    topics = {name: topic for topic, name in names.items()} | {f"{where['domain']}.services": "services"}
+    with to.Reader(list(topics), until="end", **where) as reader:
         events = [(topics[event.topic], event.timestamp_ms, json.loads(event.value)) for event in reader]
     tables, shipments, seen = replay(events)
 

@@ -32,6 +32,7 @@ VARYING = {
     r"(?m)^[A-Z].* …\n": "",  # a command prints such a notice only if a step takes long
     r"passed in [\d.]+s": "passed",
     r"[\d,]+ rows, rules 1, code \w+": "rows",  # the ports change the code's checksum, and CI sends fewer requests
+    r"release \w+ instead of \w+": "release",
     r"at position \d+": "at position",
     "late read p1 p4 p2 p3 and Ann has 6": "late read p2 p3 p1 p4 and Ann has 20",  # the page names both
 }
