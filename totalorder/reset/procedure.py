@@ -106,7 +106,13 @@ def reset(connect: Callable[[], Transport], options: Options, target: Start | Lo
 
 
 def _plan(logs: DomainLogs, subscription: Subscription, target: Start | Location, *, is_stamped: bool) -> Plan:
-    return make_plan(logs, subscription, read_finished(logs, subscription, is_stamped=is_stamped), target)
+    plan = make_plan(logs, subscription, read_finished(logs, subscription, is_stamped=is_stamped), target)
+    if subscription.saved.condition is not None and plan.repeated.total():
+        raise Error(
+            f"Cannot move {logs.options.id!r} back: it is a replica of a Service, which would apply events twice",
+            remedy="Start a new replica, empty or on a backup (docs/operations/replicas.md#add-a-replica)",
+        )
+    return plan
 
 
 def _result(logs: DomainLogs, plan: Plan, former: Subscription) -> Result:

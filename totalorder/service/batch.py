@@ -17,7 +17,7 @@ import time
 from abc import abstractmethod
 from array import array
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
 from itertools import compress
 from typing import Any, NamedTuple, NoReturn
@@ -33,13 +33,15 @@ from totalorder.service.history.sums import Keys
 from totalorder.service.outbox import Outbox
 from totalorder.service.own_tables import DIGEST, LAST_EVENT, LAST_ID, RULES, Counters, masked_key
 from totalorder.service.program import Program
-from totalorder.service.requests import Request, RequestLog, digest_of, outcome_of, request_in
+from totalorder.service.requests import RELEASE_HEADER, Request, RequestLog, digest_of, outcome_of, request_in
 from totalorder.service.rows.columns import WrongType
 from totalorder.service.rows.plain import constructing
 from totalorder.service.rows.tables import Stored
+from totalorder.service.rows.violations import refused
 from totalorder.service.rows.workspace import Change, Rows, Workspace
 from totalorder.service.state import Effect, Interrupt, Run, State
 from totalorder.service.timers import TimerLog
+from totalorder.service.worker.chore import NeedsRelease
 from totalorder.subscriber.batch import EventBatch
 from totalorder.subscriber.event import Event
 from totalorder.subscriber.monitoring.tracing import TRACING_MODULE, handler_span
@@ -53,6 +55,8 @@ _MAX_ROUNDS = 8
 _MIN_DRY_EVENTS = 2
 _DRY_RUNS_PER_QUERY = 30
 """They cost about the same."""
+_DEPLOY_MS = 20_000
+"""For how long after its publication a request waits for a worker of its sender's release."""
 
 
 class Facts(NamedTuple):
@@ -60,13 +64,13 @@ class Facts(NamedTuple):
 
     Attributes:
         topics: The topics that are in force before them.
-        verdicts: The ids of the events and timers that fail.
+        verdicts: By id, the kind of rejection of the events and timers that the history has dropped.
         old_before_ms: An event with an earlier timestamp has the outcome that 0.11.0 has given it.
     """
 
     topics: Topics
     keys: Keys
-    verdicts: Collection[int]
+    verdicts: Mapping[int, str]
     old_before_ms: int
 
 
@@ -98,7 +102,7 @@ class Batch(Run):
         next_due_ms: If `timers.is_used`, the time of the first timer after the batch, if there is one.
         own_tick_ms: The time of the last tick that this replica has published and the batch has applied, or 0.
         topics: The topics that are in force. A change ends the batch.
-        failed: The ids of the verdicts that were applied.
+        failed: The dropped events and timers, as `kept.verdict_of` encodes them.
         sums: The replica's sum of digests before the batch, and after each applied event. Empty without digests.
     """
 
@@ -231,7 +235,7 @@ class Batch(Run):
         handler = self._handlers.get(self._topics[index])
         if handler is None:
             return self._parse_other(index)
-        if self.facts.verdicts and self._key(index) in self.facts.verdicts:
+        if self.facts.verdicts and self.facts.verdicts.get(self._key(index)) == kept.FAILED:
             return kept.failed()
         if handler.deserializer is None and (value := self._values[index]) is not None:
             try:
@@ -258,7 +262,7 @@ class Batch(Run):
 
     def _call_handlers(self, payloads: list[Any]) -> int:
         handlers, topics, requests = self._handlers, self._topics, self._requests
-        workspace, misses = self._workspace, self._misses
+        workspace, misses, verdicts = self._workspace, self._misses, self._verdicts_by_index()
         call = self._call_traced if _is_tracing() else self._call
         deadline = time.monotonic() + MAX_S
 
@@ -267,6 +271,8 @@ class Batch(Run):
             handler = handlers.get(topics[index])
             if self._has_deadlines and handler is not None and self.time_ms() >= self.timers.first_due_ms:
                 self._fire_overdue()
+            if verdicts and index in verdicts and handler is not None:
+                payload = self._rejection_under(verdicts[index], handler, payload)
 
             if handler is None:
                 self._apply_other(payload)
@@ -292,12 +298,46 @@ class Batch(Run):
         self.is_quick = deadline - time.monotonic() > MAX_S / 2
         return len(payloads)
 
+    def _verdicts_by_index(self) -> dict[int, str]:
+        verdicts = self.facts.verdicts
+        keys = self.facts.keys.tolist() if verdicts else ()
+        return {index: verdicts[key] for index, key in enumerate(keys) if key in verdicts}
+
+    def _rejection_under(self, kind: str, handler: Handler, payload: Any) -> EventRejected:
+        """Repeat a recorded rejection. Only this replica's own has a reason, so it is preferred if it is the same."""
+        own = payload
+        if not isinstance(payload, EventRejected) and kind != kept.MALFORMED:
+            try:
+                handler.function(payload, self._state)
+                self._state._changes()
+            except (Exception, Interrupt) as error:
+                own = error
+            if self._failure is not None:
+                raise self._failure
+            self._state._end(None)
+
+        if isinstance(own, EventRejected) and own.kind == kind:
+            return own
+        return refused() if kind == refused().kind else EventRejected("Another release has rejected it", kind=kind)
+
+    def _await_senders_release(self) -> None:
+        """Leave a malformed request to the release that is being deployed, because it may be a new type of event."""
+        sender = dict(self._events.headers[self.index]).get(RELEASE_HEADER)
+        if sender in (None, self._program.settings.code_version.encode()):
+            return
+        if self._key(self.index) not in self.facts.verdicts and abs(time.time() * 1000 - self.time_ms()) < _DEPLOY_MS:
+            waiting = NeedsRelease("A newer release has sent a request that this code cannot read", remedy="Deploy it")
+            raise EventFailed(self.index) from waiting
+
+    def _note_rejection(self, rejection: EventRejected) -> None:
+        self.rejections[self.index] = rejection
+        if rejection.kind in kept.KINDS:
+            self.failed.append(kept.verdict_of(self._key(self.index), rejection.kind))
+
     def _reject(self, rejection: EventRejected) -> None:
-        """Reject an event whose sender does not learn of that."""
+        """Reject an event whose sender does not learn why."""
         index = self.index
-        self.rejections[index] = rejection
-        if rejection.kind == kept.FAILED:
-            self.failed.append(self._key(index))
+        self._note_rejection(rejection)
         if rejection.kind in kept.KINDS:
             record = self._topics[index], self._values[index], self._events.key[index], self._events.headers[index]
             self.kept.add(self._key(index), rejection, self.time_ms(), *record)
@@ -316,16 +356,22 @@ class Batch(Run):
 
         assert self._log is not None, "the batch has a request"
         digest = digest_of(self._topics[index], self._values[index])
-        if (first := self._log.find(request, self.time_ms())) is None:
-            outcome = call(handler, payload, True)
-            self._log.record(request, digest, self.time_ms(), outcome)
-            if isinstance(outcome, EventRejected) and outcome.kind == kept.FAILED:
-                self._reject(outcome)
-        else:
-            outcome = outcome_of(first, digest, request.value_digest)
+        if (first := self._log.find(request, self.time_ms())) is not None:
             self._log.answered.append(first)
-        if isinstance(outcome, EventRejected):
-            self.rejections[index] = outcome
+            if isinstance(earlier := outcome_of(first, digest, request.value_digest), EventRejected):
+                self.rejections[index] = earlier
+            return
+
+        outcome = call(handler, payload, True)
+        self._log.record(request, digest, self.time_ms(), outcome)
+        if not isinstance(outcome, EventRejected):
+            return
+        if outcome.kind == kept.MALFORMED:
+            self._await_senders_release()
+        if outcome.kind == kept.FAILED:
+            self._reject(outcome)
+        else:
+            self._note_rejection(outcome)
 
     def _call(self, handler: Handler, payload: Any, has_caller: bool) -> bytes | EventRejected | None:
         """Call a handler, and keep or drop its changes. Returns its rejection, or for a caller its encoded result."""

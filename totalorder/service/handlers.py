@@ -15,6 +15,7 @@ from pydantic import PydanticUserError, TypeAdapter, ValidationError
 
 from totalorder.errors import Error, EventRejected, SettingsError
 from totalorder.service import schemas
+from totalorder.service.kept import MALFORMED
 from totalorder.service.values import Reading, ValueChanged, check_own_reading, checked_json, is_struct, secret_in
 from totalorder.subscriber.event import Event
 from totalorder.subscriber.payloads import is_registry_failure
@@ -23,7 +24,6 @@ MAX_RESULT_BYTES = 65_535
 MAX_REASON_CHARS = 1_000
 LAZY_RESULTS = frozenset((CoroutineType, AsyncGeneratorType, GeneratorType))
 """The types of what a function returns before it has run. See `Handler.check_has_run`."""
-_MALFORMED = "MalformedPayload"
 _PLAIN_FUNCTION = "Define it with `def`, and without `yield`. It does no I/O, because it may run several times"
 _LIBRARIES = frozenset((*sys.stdlib_module_names, "msgspec", "pydantic", "pydantic_core", "sqlalchemy"))
 _PARSER_ERRORS = (ValueError, RecursionError, EOFError, struct.error)
@@ -131,7 +131,7 @@ class Handler:
         if isinstance(error, ValidationError):  # its codes are stable between releases, unlike its messages
             first = error.errors(include_url=False, include_input=False)[0]
             where = ".".join(map(str, first["loc"])) or "the payload"
-            return EventRejected(f"Malformed payload: {first['type']} at {where}", kind=_MALFORMED)
+            return EventRejected(f"Malformed payload: {first['type']} at {where}", kind=MALFORMED)
         if isinstance(error, ValueChanged):
             return None
         if isinstance(error, self.rejects):
@@ -139,7 +139,7 @@ class Handler:
 
         name = type(error).__name__
         if isinstance(error, _PARSER_ERRORS) or name in _PARSER_ERROR_NAMES or _is_bad_avro(error):
-            return EventRejected(f"Malformed payload: {name}", kind=_MALFORMED)
+            return EventRejected(f"Malformed payload: {name}", kind=MALFORMED)
         return None
 
     def check_has_run(self, result: Any) -> None:

@@ -1,5 +1,7 @@
 """The events and timers that a service has dropped although no caller has learned why, kept for an operator."""
 
+from collections.abc import Iterable
+
 from sqlalchemy import Connection, func, select
 
 from totalorder.errors import EventRejected
@@ -13,14 +15,26 @@ MAX_KEPT = 10_000
 """An event is deleted once this many later ones have been kept."""
 FAILED = "HandlerFailed"
 NO_HANDLER = "NoHandler"
-KINDS = frozenset((FAILED, NO_HANDLER, "MalformedPayload", "ConstraintViolated", "OutputTooLarge"))
+MALFORMED = "MalformedPayload"
+KINDS = FAILED, NO_HANDLER, MALFORMED, "ConstraintViolated", "OutputTooLarge"
 """Of the rejections that the service makes itself. A handler's own rejection is a normal result."""
 _MAX_REASON_CHARS = 300
+_ID_BITS = 64
 
 
 def failed() -> EventRejected:
     """Return the outcome of an event that a verdict has failed. The error itself may differ between replicas."""
     return EventRejected("The handler has raised an error, which the service's log has", kind=FAILED)
+
+
+def verdict_of(event_id: int, kind: str) -> int:
+    """Return how the history records such a rejection. Later code repeats it, although it would accept the event."""
+    return KINDS.index(kind) << _ID_BITS | event_id
+
+
+def kinds_by_id(verdicts: Iterable[int]) -> dict[int, str]:
+    """Decode the results of `verdict_of`."""
+    return {each % (1 << _ID_BITS): KINDS[(each >> _ID_BITS) % len(KINDS)] for each in sorted(verdicts)}
 
 
 def count_kept(connection: Connection, table: Table) -> int:

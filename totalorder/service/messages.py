@@ -97,7 +97,7 @@ class MessageBatch(Batch):
         try:
             return own_topic.decode(self._program.settings.name, self._values[index])
         except ValueError:
-            malformed = EventRejected("Malformed message in the service's own topic", kind="MalformedPayload")
+            malformed = EventRejected("Malformed message in the service's own topic", kind=kept.MALFORMED)
             return malformed if topic == self.topics.own else None
 
     def _note_refusals(self, payloads: list[Any], refusals: int) -> None:
@@ -139,7 +139,7 @@ class MessageBatch(Batch):
         event_id = self._key(self.index)
 
         outcome: object = kept.failed()
-        if event_id in self.facts.verdicts:
+        if self.facts.verdicts.get(event_id) == kept.FAILED:
             self.failed.append(event_id)
         else:
             event = self.event()

@@ -31,6 +31,8 @@ from totalorder.service.values import value_digest
 
 HEADER = "totalorder.request"
 VALUE_HEADER = "totalorder.value_digest"
+RELEASE_HEADER = "totalorder.release"
+"""The sender's release, while it is being deployed. Older code must not take its payloads for malformed."""
 MAX_KEEP_S = 10 * 365 * 86_400
 _HEADER_FORM = re.compile(rf"([1-9][0-9]{{0,8}}):([^\0]{{1,{MAX_ID_CHARS}}})", re.DOTALL)
 _VALUE_FORM = re.compile(rb"[0-9a-f]{32}")

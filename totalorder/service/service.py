@@ -409,7 +409,7 @@ class Service:
         value = _value_for(handler, payload)
         value_digest = value_digest_of(topic, payload, value)
         request = Request(uuid4().hex if id is None else id, self._settings.keep_requests_s, value_digest)
-        headers = [*request.headers(), *_trace_headers()]
+        headers = [*request.headers(), *worker.release_headers(), *_trace_headers()]
         key = _encoded_key(key)
         if not worker.reads(topic):
             await _await_topic(worker, topic, timeout_s)

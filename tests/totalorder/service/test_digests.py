@@ -17,6 +17,7 @@ from services.running import model_with, service_of
 
 import totalorder as to
 from totalorder.service import digests
+from totalorder.testing import MemoryDomain
 
 SUM = "SELECT value FROM totalorder_ledger_counters WHERE name = 'digest'"
 COLUMNS = {"text": sa.String(20), "price": sa.Numeric(10, 2), "at": sa.DateTime(timezone=True)}
@@ -31,27 +32,25 @@ def write(thing, key, state):
     return row
 
 
-def sum_of(domain, url, variant=None, *, columns=COLUMNS, **options):
+def sum_of(url, variant=None, *, columns=COLUMNS, **options):
     thing = model_with(**{name: sa.Column(kind) for name, kind in columns.items()})
 
     def handler(key: int, state):
         row = write(thing, key, state)
         return variant(row, state) if variant and key == 2 else None
 
-    replica = url.rpartition("test_")[2][:8]
-    service = service_of(
-        domain, url, handler, models=[thing], replica=replica, own_topic="own", outputs=["out"], **options
-    )
-    service.on_timer("later")(lambda key, state: None)
-    domain.run_until_idle(service.run)
+    with MemoryDomain() as domain:  # in a shared one, a replica would not commit another sum
+        for key in (1, 2, 1, 2, 3):
+            domain.publish("events", key, timestamp_ms=4_000_000_000_000)
+        service = service_of(domain, url, handler, models=[thing], own_topic="own", outputs=["out"], **options)
+        service.on_timer("later")(lambda key, state: None)
+        domain.run_until_idle(service.run)
     return sql(url, SUM)
 
 
 @pytest.fixture
-def usual(domain, databases):
-    for key in (1, 2, 1, 2, 3):
-        domain.publish("events", key, timestamp_ms=4_000_000_000_000)
-    return sum_of(domain, databases.new("sqlite"))
+def usual(databases):
+    return sum_of(databases.new("sqlite"))
 
 
 def reject(row, state):
@@ -64,7 +63,7 @@ def write_and_restore(row, state):
     row.text = "new"
 
 
-def test_each_kind_of_difference_changes_the_sum(usual, domain, databases, monkeypatch):
+def test_each_kind_of_difference_changes_the_sum(usual, databases, monkeypatch):
     monkeypatch.setattr("totalorder.service.worker.outputs.OutputPublisher._step", lambda self: None)
     variants = [
         lambda row, state: setattr(row, "text", "other"),
@@ -77,14 +76,14 @@ def test_each_kind_of_difference_changes_the_sum(usual, domain, databases, monke
         lambda row, state: state.cancel_timer("later", 2),
         reject,
     ]
-    sums = [sum_of(domain, databases.new("sqlite"), variant)[0] for variant in variants]
+    sums = [sum_of(databases.new("sqlite"), variant)[0] for variant in variants]
     assert len({*usual, *sums}) == 1 + len(variants)
 
 
 @on("sqlite", "postgresql")
-def test_other_limits_queries_and_a_new_nullable_column_do_not(usual, domain, url):
+def test_other_limits_queries_and_a_new_nullable_column_do_not(usual, url):
     columns = {"note": sa.Text, **dict(reversed(COLUMNS.items()))}
-    assert sum_of(domain, url, write_and_restore, columns=columns, batch_size=1) == usual
+    assert sum_of(url, write_and_restore, columns=columns, batch_size=1) == usual
 
 
 def define_model(name, fields):
@@ -107,8 +106,8 @@ def test_the_digests_of_the_first_release_stay(usual):
     assert sum(digests.of_event([], result) for result in results) == 17_171_108_373
 
 
-def test_a_service_without_digests_keeps_no_sum(usual, domain, url):
-    assert sum_of(domain, url, digests=False) == []
+def test_a_service_without_digests_keeps_no_sum(usual, url):
+    assert sum_of(url, digests=False) == []
 
 
 @pytest.fixture(scope="module")

@@ -263,12 +263,11 @@ def test_lost_events_advise_a_backup_first(domain, url, monkeypatch):
         service_of(domain, url).run(signals=False)
 
 
-def test_a_copy_without_the_services_own_tables_gets_a_warning(domain, url, caplog):
+def test_a_copy_without_the_services_own_tables_is_refused(domain, url):
     domain.publish("events", PAYMENT)
     domain.run_until_idle(service_of(domain, url, replica="eu").run)
     domain.run_until_idle(service_of(domain, url, replica="us", initial="stored:ledger.eu").run)
-    assert "not a whole backup" not in caplog.text
 
     sql(url, "DROP TABLE totalorder_ledger_counters")
-    domain.run_until_idle(service_of(domain, url, replica="ap", initial="stored:ledger.us").run)
-    assert "not a whole backup" in caplog.text
+    with pytest.raises(to.StateError, match="Database is incomplete"):
+        service_of(domain, url, replica="ap", initial="stored:ledger.us").run(signals=False)

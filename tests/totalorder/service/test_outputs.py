@@ -15,7 +15,7 @@ from waiting import wait_until
 import totalorder as to
 from totalorder.service import outbox
 from totalorder.service.worker import outputs
-from totalorder.subscriber.in_memory import BROKERS
+from totalorder.subscriber.in_memory import SERVICE_CLIENTS
 from totalorder.testing import MemoryDomain
 
 OUTBOX = "SELECT count(*) FROM totalorder_ledger_outbox"
@@ -121,7 +121,7 @@ def test_a_replica_that_cannot_publish_alerts_and_is_held_when_its_outbox_is_ful
     ("omitted", "why"), [(0, "began with another event"), (1, "came from other events"), (None, "no longer has")]
 )
 def test_a_replica_that_numbers_its_outputs_differently_does_not_continue(omitted, why, domain, databases, caplog):
-    """It would skip or repeat some."""
+    """It would skip or repeat some. With digests, it would not have committed them."""
     first = databases.new("sqlite")
     for number in range(3):
         domain.publish("events", [number], timestamp_ms=number + 1)
@@ -130,14 +130,14 @@ def test_a_replica_that_numbers_its_outputs_differently_does_not_continue(omitte
     domain.publish("events", [3, 4])
 
     if omitted is None:
-        BROKERS[domain.bootstrap_servers].states.clear()  # as if the topic were deleted
+        SERVICE_CLIENTS[domain.bootstrap_servers].states.clear()  # as if the topic were deleted
         service = publishing(domain, first, replica="first")
     else:
 
         def omit(values: list[int], state):
             echo([value for value in values if value != omitted], state)
 
-        service = publishing(domain, databases.new("sqlite"), omit, replica="second")
+        service = publishing(domain, databases.new("sqlite"), omit, replica="second", digests=False)
     with running(service):
         wait_until(lambda: cannot_publish(caplog, why), "it has refused")
     assert published(domain) == [0, 1, 2]
@@ -172,7 +172,7 @@ TABLES_OF_0_11_0 = (
 def test_the_timers_outbox_and_progress_of_their_first_release_are_continued(domain, url):
     sql(url, *TABLES_OF_0_11_0)
     progress = {"number": 2, "checksum": 11, "first_ms": 5, "by": "ledger.other"}
-    BROKERS[domain.bootstrap_servers].states["shop.ledger.outbox"] = progress
+    SERVICE_CLIENTS[domain.bootstrap_servers].states["shop.ledger.outbox"] = progress
     service = publishing(domain, url, own_topic="own", rules=2)
     service.on_timer("due")(lambda name, state: state.publish("out", [name, state.rules]))
     domain.run_until_idle(service.run)
@@ -274,6 +274,5 @@ def test_timers_and_outputs_of_three_replicas_equal_a_replay(seed, domain, datab
         assert dict(sql(url, "SELECT id, due_ms FROM totalorder_ledger_timers")) == {
             f'due:"{name}"': time_ms for name, time_ms in due.items()
         }
-    assert (
-        len({tuple(sql(url, "SELECT * FROM totalorder_ledger_counters ORDER BY name")) for url in urls.values()}) == 1
-    )
+    counters = "SELECT * FROM totalorder_ledger_counters WHERE name <> 'last_event' ORDER BY name"  # it may be a tick
+    assert len({tuple(sql(url, counters)) for url in urls.values()}) == 1

@@ -80,6 +80,7 @@ def test_a_timeout_says_that_the_outcome_is_unknown_and_waiting_calls_are_bounde
         return deposit(payment, state)
 
     service = service_of(domain, url, handle, max_waiting=2)
+    domain.publish("events", PAYMENT | {"amount": 0})
 
     async def is_reported():
         with pytest.raises(to.OutcomeUnknown, match="Repeat it with the same id") as raised:

@@ -70,7 +70,6 @@ def test_the_next_event_sees_the_stored_value(kind, given, stored, batch_size, d
     ("column", "good", "bad", "why"),
     [
         (sa.Column(sa.Integer), 1, 2**31, "an integer of more than 32 bits"),
-        (sa.Column(sa.Integer), 1, "5", "a value of the type str"),
         (sa.Column(sa.Integer, nullable=False), 1, None, "None"),
         (sa.Column(sa.Text), "a", "a\0", "a text with the character NUL"),
         (sa.Column(sa.Text, index=True), "a", "é" * 1_001, "a text of more than 2000 bytes"),
@@ -85,14 +84,14 @@ def test_an_unfit_value_rejects_its_event_although_the_next_one_overwrites_it(co
 
 
 @on(*ALL)
-def test_a_key_of_another_type_is_rejected_and_an_impossible_one_has_no_row(domain, url):
+def test_a_key_of_another_type_is_a_bug_and_an_impossible_one_has_no_row(domain, url):
     def handle(payload: dict, state):
         return deposit(payload, state) if "amount" in payload else state.get(Account, payload["to"])
 
     payloads = [{"to": "1", "amount": 5}, {"to": 1}, {"to": "1\0"}, {"to": "1" * 21}, {"to": None}, {"to": "1"}]
     assert outcomes(domain, url, handle, payloads) == [
         5,
-        "ConstraintViolated: The column accounts.name cannot hold a value of the type int",
+        "HandlerFailed: The handler has raised an error, which the service's log has",
         *[None] * 3,
         {"name": "1", "balance": 5},
     ]

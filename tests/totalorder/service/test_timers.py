@@ -14,7 +14,7 @@ import totalorder as to
 from totalorder.service import own_topic, timers
 from totalorder.testing import make_event, make_state
 
-OWN = "ledger.own"
+OWN, MESSAGES = "ledger.own", "shop.services"
 TIMERS = "SELECT id FROM totalorder_ledger_timers ORDER BY id"
 
 
@@ -33,7 +33,7 @@ def number(name: str, state):
 
 
 def timed(domain, url, timer=number, handler=schedule, **options):
-    service = service_of(domain, url, handler, own_topic=OWN, **options)
+    service = service_of(domain, url, handler, **options)
     service.on_timer("pay")(timer)
     return service
 
@@ -43,7 +43,7 @@ def fired(url):
 
 
 def switch(domain, rules):
-    domain.publish(OWN, own_topic.encode("ledger", "switch", rules=rules))
+    domain.publish(MESSAGES, own_topic.encode("ledger", "switch", rules=rules))
 
 
 @on(*ALL)
@@ -53,7 +53,8 @@ def test_timers_fire_on_idle_topics_by_their_time_and_then_as_they_were_set(doma
     domain.publish("events", {"moved": 900, "gone": None, "unknown": None})
     domain.publish("events", {"rejected": 300, "first": None})
     domain.run_until_idle(service.run, crash=True)
-    assert domain.records(OWN) == [], "no timer is due"
+    assert fired(url) == []
+    assert len(domain.records(MESSAGES)) <= 1, "one tick tells the broker's time"
 
     domain.advance(timedelta(hours=1))
     domain.run_until_idle(service.run)
@@ -156,7 +157,7 @@ def test_the_rows_of_a_ticks_timers_are_loaded_together(domain, url):
     domain.publish("events", {f"account{index}": 0 for index in range(50)})
     domain.run_until_idle(service.run)
     assert len(fired(url)) == 50
-    assert sum("FROM accounts" in statement for statement in statements) == 2
+    assert sum("FROM accounts" in statement and "WHERE" in statement for statement in statements) == 2
 
 
 @pytest.mark.parametrize("key", [5, "x" * 400])
@@ -171,48 +172,69 @@ def test_a_key_that_could_not_fire_rejects_the_event_that_sets_it(key, domain, u
     asyncio.run(main())
 
 
-def test_code_without_a_timers_handler_is_held_and_without_the_own_topic_it_is_refused(domain, url, caplog):
+def test_code_without_a_timers_handler_is_held(domain, url, caplog):
     domain.publish("events", {"ann": 60})
     domain.run_until_idle(timed(domain, url).run)
-    with pytest.raises(to.SettingsError, match="Missing argument: own_topic"):
-        service_of(domain, url, schedule).run(signals=False)
 
     domain.advance(60)
-    with running(service_of(domain, url, schedule, own_topic=OWN)):
+    with running(service_of(domain, url, schedule)):
         wait_until(lambda: is_held(caplog, "The timer 'pay' has no handler"), "the replica is held")
     domain.run_until_idle(timed(domain, url).run)
     assert fired(url) == ["ann"]
 
 
-def test_a_running_replica_gets_an_own_topic_later(domain, url):
-    domain.publish("events", {"to": "old", "amount": 0})
-    domain.run_until_idle(service_of(domain, url).run)
-    domain.publish("events", {"new": 0})
+def test_the_timers_outlast_an_own_topic_and_a_replay_reads_it(domain, url, databases):
+    domain.publish("events", {"early": 60, "late": 600})
+    domain.advance(60)
+    domain.run_until_idle(timed(domain, url, own_topic=OWN).run)
+    assert fired(url) == ["early"]
+    assert domain.records(OWN)
+
     domain.run_until_idle(timed(domain, url).run)
-    assert fired(url) == ["old", "new"]
+    domain.advance(600)
+    for each, replica in ((url, None), (databases.new("sqlite"), "new")):
+        domain.run_until_idle(timed(domain, each, replica=replica).run)
+        assert fired(each) == ["early", "late"]
 
 
-def test_other_records_of_the_own_topic_fire_nothing_and_a_later_version_holds(domain, url, caplog):
+def test_a_deadline_that_has_passed_in_an_outage_precedes_a_later_event(domain, url, databases):
+    def order_or_pay(step: str, state):
+        if step == "order":
+            state.set_timer("pay", "expired", timedelta(minutes=30))
+        else:
+            number(step, state)
+
+    domain.publish("events", '"order"')
+    domain.run_until_idle(timed(domain, url, handler=order_or_pay).run)
+    for step in ('"in time"', '"too late"'):
+        domain.advance(timedelta(minutes=20))
+        domain.publish("events", step)
+
+    for each, replica in ((url, None), (databases.new("sqlite"), "new")):
+        domain.run_until_idle(timed(domain, each, handler=order_or_pay, replica=replica).run)
+        assert fired(each) == ["in time", "expired", "too late"]
+
+
+@pytest.mark.parametrize(("topic", "own"), [(MESSAGES, None), (OWN, OWN)])
+def test_other_records_than_ticks_fire_nothing_and_a_later_version_holds(topic, own, domain, url, caplog):
     domain.publish("events", {"ann": 60})
     values = [None, b"\xff", b"[]", b"[" * 10_000, own_topic.encode("other", "tick"), own_topic.encode("ledger", "tik")]
     for value in (*values, own_topic.encode("ledger", "switch", rules="2")):
-        domain.publish(OWN, value, timestamp_ms=4_000_000_000_000)
-    domain.run_until_idle(timed(domain, url).run)
+        domain.publish(topic, value, timestamp_ms=4_000_000_000_000)
+    domain.run_until_idle(timed(domain, url, own_topic=own).run)
     assert fired(url) == []
 
-    domain.publish(OWN, {"v": 2, "service": "ledger"})
-    with running(timed(domain, url)):
+    domain.publish(topic, {"v": 2, "service": "ledger"})
+    with running(timed(domain, url, own_topic=own)):
         wait_until(lambda: is_held(caplog, "Upgrade totalorder"), "the replica is held")
 
 
 @pytest.mark.parametrize(
     ("mistake", "message"),
     [
-        (lambda make: make().on_timer("pay"), "needs a topic for the ticks"),
-        (lambda make: make(own_topic=OWN).on_timer("a:b"), "Invalid timer name"),
+        (lambda make: make().on_timer("a:b"), "Invalid timer name"),
         (lambda make: make(own_topic="events"), "cannot have a handler"),
         (lambda make: make(own_topic="a b"), "own_topic"),
-        (lambda make: make(rules=2), "only with own_topic"),
         (lambda make: make(outputs="shipments"), "Invalid outputs"),
         (lambda make: make(outputs=["out"], export="eu", topics=["ordered"]), "each region would publish them"),
     ],
@@ -249,17 +271,17 @@ def test_rules_change_at_the_switch_and_old_code_waits_there(domain, url, caplog
             switch(domain, 2 if step == "switch" else 1)
 
     why = "switched to the rules 2, but this code knows only the rules 1"
-    with running(service_of(domain, url, own_topic=OWN)):
+    with running(service_of(domain, url)):
         wait_until(lambda: is_held(caplog, why), "the replica is held")
     assert sql(url, "SELECT balance FROM accounts") == [(10,)]
 
-    domain.run_until_idle(service_of(domain, url, with_fee, own_topic=OWN, rules=2).run)
+    domain.run_until_idle(service_of(domain, url, with_fee, rules=2).run)
     assert sql(url, "SELECT balance FROM accounts") == [(1_108,)]
 
 
 def test_code_that_is_rolled_back_after_a_switch_waits(domain, url, caplog):
     switch(domain, 2)
-    domain.run_until_idle(service_of(domain, url, with_fee, own_topic=OWN, rules=2).run)
+    domain.run_until_idle(service_of(domain, url, with_fee, rules=2).run)
     domain.publish("events", {"to": "ann", "amount": 10})
     with running(service_of(domain, url)):
         wait_until(lambda: is_held(caplog, "Deploy the code with rules=2"), "the replica is held")

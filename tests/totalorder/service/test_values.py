@@ -272,8 +272,9 @@ def test_a_result_with_a_secret_is_refused_at_the_start(domain, url):
 @pytest.mark.parametrize(("result", "why"), [(Login(password="x"), "a secret"), (Ratio(value=math.inf), "not finite")])
 def test_a_result_that_would_change_is_not_committed(result, why, domain, url, caplog):
     domain.publish("events", 1, headers={"totalorder.request": "3600:p"})
-    hold_of(service_of(domain, url, lambda payload, state: result), caplog, why)
-    assert sql(url, "SELECT id FROM totalorder_ledger_requests") == []
+    domain.run_until_idle(service_of(domain, url, lambda payload, state: result).run)
+    assert why in caplog.text
+    assert sql(url, "SELECT id, rejection FROM totalorder_ledger_requests") == [("p", "HandlerFailed")]
 
 
 def test_a_result_of_another_type_is_reported_as_applied(domain, url):
@@ -451,6 +452,7 @@ def test_a_request_of_0_11_0_is_repeated(kind, payload, value, domain, url):
     domain.run_until_idle(service.run)
     as_of_0_11_0(url)
     sql(url, f"INSERT INTO totalorder_ledger_requests VALUES ('p', '{digest_of('events', value)}', 9e13, NULL, x'37')")
+    sql(url, "INSERT INTO totalorder_ledger_counters VALUES ('request_clock_ms', 1)")
     assert (during(service, lambda: service.submit("events", payload, id="p")), seen) == (7, [])
 
 

@@ -20,7 +20,7 @@ REQUEST = f"INSERT INTO {PREFIX}_requests (id, digest, expires_ms, result) VALUE
 def check(url, monkeypatch):
     """Runs `check_backup` on a database with all tables."""
     with sa.create_engine(url, poolclass=sa.NullPool).begin() as connection:
-        create_tables(connection, OwnTables("ledger", connection.dialect.name, has_timers=True, has_outbox=True).all)
+        create_tables(connection, OwnTables("ledger", connection.dialect.name, has_outbox=True).all)
     sql(
         url,
         "CREATE TABLE totalorder_positions (domain text, subscriber text)",

@@ -1,5 +1,6 @@
 """The two threads that connect a worker's Agreement to the domain's history topic."""
 
+import math
 import threading
 import time
 from collections.abc import Callable, Collection
@@ -21,6 +22,8 @@ _POLL_S = 0.1
 _END_S = 0.3
 """How often the reader requests the topic's end offset, which renews its lease."""
 _LAST_STATUS_S = 2.0
+_DEPLOY_S = 5.0
+"""For how long after a new release has taken the lead an older one may not know of that."""
 
 
 def entry_of(record: Record, service: str) -> Entry | None:
@@ -46,6 +49,9 @@ class History:
         self.keys = EventKeys()
         self.agreement = Agreement(settings.id, settings.code_version, handles, view, self.keys.label)
         self.changed = threading.Condition()
+        self._release = settings.code_version
+        self._has_led = False
+        self._other_led_at = -math.inf
 
         site = settings.history_site()
         clients = clients_for(site.bootstrap_servers, site.kafka)
@@ -65,6 +71,18 @@ class History:
     def problem(self) -> str:
         """Why the topic cannot be read or written, if so."""
         return self._reader.problem or self._writer.problem
+
+    @property
+    def is_deploying(self) -> bool:
+        """Whether this process has a new release, whose requests older code may still apply."""
+        return time.monotonic() < self._other_led_at + _DEPLOY_S
+
+    def note_lead(self) -> None:
+        """Call it after each poll."""
+        leader = self.agreement.leadership.lead.release
+        self._has_led |= leader == self._release
+        if leader and not self._has_led:
+            self._other_led_at = time.monotonic()
 
     def await_end(self, is_stopping: Callable[[], bool]) -> None:
         """Wait until the history is read up to now. Raises BrokerUnavailable."""
@@ -192,6 +210,7 @@ class _Reader(_Connected):
                 agreement.leadership.read_at = self._end_at
                 self._end = None
             has_no_room = agreement.skipped is not None and position < agreement.offset
+            self._history.note_lead()
             self._history.changed.notify_all()
 
         if has_no_room:

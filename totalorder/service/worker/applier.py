@@ -29,10 +29,10 @@ from totalorder.service.rows.catalog import Rules, SchemaBehind
 from totalorder.service.rows.tables import Stored, Table
 from totalorder.service.rows.violations import is_violation
 from totalorder.service.rows.workspace import Workspace
-from totalorder.service.worker.chore import MustWait
+from totalorder.service.worker.chore import MustWait, NeedsRelease
 from totalorder.service.worker.chores import Chores
 from totalorder.service.worker.database import Database
-from totalorder.service.worker.history_gate import HistoryGate, NeedsRelease
+from totalorder.service.worker.history_gate import HistoryGate
 from totalorder.service.worker.hold import Hold
 from totalorder.service.worker.limits import Limits
 from totalorder.subscriber import Subscriber
@@ -260,6 +260,8 @@ class Applier:
             self._rules_due_at = 0.0
         if self._narrow(error, len(events)):
             return True
+        if isinstance(error, EventFailed) and isinstance(error.__cause__, NeedsRelease):
+            error = error.__cause__
         if isinstance(error, EventFailed) and self._fails_alone(error, events):
             return True
         if is_violation(error) and attempts.refusals < _MAX_REFUSALS:

@@ -17,6 +17,10 @@ class MustWait(Error):
     """The replica may not apply its next event yet, although nothing is wrong with the event or the database."""
 
 
+class NeedsRelease(MustWait):
+    """Only a worker of another release may apply the event."""
+
+
 class Chore(ABC):
     """It retries after any error. `doing` completes "cannot"."""
 

@@ -10,6 +10,7 @@ import numpy as np
 from sqlalchemy.exc import SQLAlchemyError
 
 from totalorder.errors import ReplicaDiffers
+from totalorder.service import kept
 from totalorder.service.batch import Batch, Facts
 from totalorder.service.history import start
 from totalorder.service.history.agreement import Mismatch
@@ -20,7 +21,7 @@ from totalorder.service.history.start import FROM_BACKUP, Start
 from totalorder.service.history.sums import Keys, Run
 from totalorder.service.own_tables import DIGEST, LAST_EVENT, masked_key
 from totalorder.service.program import Program
-from totalorder.service.worker.chore import MustWait
+from totalorder.service.worker.chore import MustWait, NeedsRelease
 from totalorder.service.worker.database import Database
 from totalorder.subscriber.batch import EventBatch
 from totalorder.subscriber.event import Event
@@ -30,10 +31,6 @@ WAIT_S = 3.0
 """After this long, the replica counts as held. It is above the waits of a doubt and of a handover."""
 _CHECK_S = 0.05
 _SAVE_S = 5.0
-
-
-class NeedsRelease(MustWait):
-    """Only a worker of another release may apply the event."""
 
 
 def differs(replica: str, loss: Loss) -> ReplicaDiffers:
@@ -132,8 +129,7 @@ class HistoryGate:
         elif not count:
             count = self._await_admission(keys, events.topic[0])
 
-        with self._history.changed:
-            verdicts = self._agreement.verdicts()
+        verdicts = kept.kinds_by_id(self.verdicts())
         facts = Facts(topics=self.topics, keys=keys[:count], verdicts=verdicts, old_before_ms=self._old_before_ms)
         return events if count == len(events) else events.split(count)[0], facts
 

@@ -4,8 +4,7 @@ import time
 from collections.abc import Callable
 from typing import Literal
 
-from totalorder.service.worker.chore import MustWait
-from totalorder.service.worker.history_gate import NeedsRelease
+from totalorder.service.worker.chore import MustWait, NeedsRelease
 from totalorder.subscriber.event import Event, event_label
 from totalorder.subscriber.in_memory import ServiceClients
 

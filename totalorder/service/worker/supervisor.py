@@ -30,6 +30,7 @@ from totalorder.service.history.log import History
 from totalorder.service.history.records import Topics, View
 from totalorder.service.log import LOG, log_failure
 from totalorder.service.program import Program
+from totalorder.service.requests import RELEASE_HEADER
 from totalorder.service.rows.catalog import SchemaBehind
 from totalorder.service.worker.applier import Applier, CommitUnknown
 from totalorder.service.worker.callers import Callers
@@ -363,6 +364,11 @@ class Worker:
         if self._hold.age_s():
             return ServiceCondition(self._hold.state, self._hold.detail[:_MAX_DETAIL_CHARS], kept)
         return ServiceCondition("serving", "", kept)
+
+    def release_headers(self) -> list[tuple[str, bytes]]:
+        """See RELEASE_HEADER."""
+        is_deploying = self._history is not None and self._history.is_deploying
+        return [(RELEASE_HEADER, self._settings.code_version.encode())] if is_deploying else []
 
     def reads(self, topic: str) -> bool:
         """Return whether the replica would apply an event that is published to a topic now."""
