@@ -33,6 +33,7 @@ from totalorder.service.history.records import (
     Trust,
     Verdict,
     View,
+    Vote,
 )
 from totalorder.service.history.sums import Run, Trail, encoded
 
@@ -90,6 +91,8 @@ class Agreement:
         self._own = Trail(_KEPT_EVENTS)
         self._runs_offset = view.runs_offset
         self.skipped: int | None = None
+        self._forgotten: dict[int, int] = {}
+        """The events with which records go on after a kill, and their offsets. A search for the lost sums drops them."""
 
         self._turn = ""
         """It tells this worker's records from those of the replica's other workers. It is empty in a standby."""
@@ -97,9 +100,13 @@ class Agreement:
         self.topics = Topics(handled=())
         self.state: State = "serving"
         self._last_key: int | None = None
+        self._has_applied = False
         self._is_caught_up = False
         self._is_committing = False
+        """Whether a transaction with new results is between its verification and its end."""
         self._proposal: Proposal | None = None
+        self._mismatch_at: int | None = None
+        """An event before which the next transaction ends, so that those with equal results can commit."""
         self._doubt: Failure | None = None
         self._doubt_at = 0.0
         self._absent: set[str] = set()
@@ -135,7 +142,8 @@ class Agreement:
 
     def is_disputed(self) -> bool:
         """Return whether this replica differs, or disagrees about its next event. Safe in any thread."""
-        return self._proposal is not None or self.loss is not None
+        proposal = self._proposal
+        return self.loss is not None or (proposal is not None and not proposal.is_void)
 
     def others(self) -> list[Status]:
         """Return the other replicas, without those that differ."""
@@ -161,9 +169,8 @@ class Agreement:
                 self._note_status(entry, now_s)
             case Verdict():
                 self._verdicts.append(entry.failure)
-            case Trust():
-                trusted = self.statuses.get(entry.replica)
-                self._disputes.trust(entry.replica, trusted and trusted.proposal)
+            case Trust() if entry.replica == self._replica and self._turn:
+                self._win_disputes()
             case Seal():
                 self._seals[entry.site] = offset
                 sealed = [name for name, status in self.statuses.items() if status.site == entry.site]
@@ -181,7 +188,7 @@ class Agreement:
 
         if status.replica == self._replica:
             is_own = status.turn == self._turn
-            self.leadership.confirmed = status.lead if is_own else None
+            self.leadership.confirm(status.lead if is_own else None, now_s)
             if not is_own:
                 self._published = {}  # a fenced worker has written it late
 
@@ -189,19 +196,23 @@ class Agreement:
         if replica == self._replica:
             return
         keys = run.keys.tolist()
-        if replica not in self.losers and (event := self._own.first_difference(run, keys)) is not None:
-            self._open_dispute(event, replica, run)
+        if (event := self._own.first_difference(run, keys)) is not None:
+            self._note_difference(event, replica, run)
         if self._last_key in keys:
             self._absent.discard(replica)
 
-        is_passed = bool(keys) and keys[-1] in self._own.runs
-        if self.skipped is None and not is_passed and sum(len(it.runs) for it in self._trails.values()) >= MAX_EVENTS:
+        is_passed = not keys or keys[-1] in self._own.runs  # without digests, a run has only verdicts
+        if (
+            self.skipped is None
+            and not is_passed
+            and sum(it.ahead_events for it in self._trails.values()) >= MAX_EVENTS
+        ):
             self.skipped = run.offset
         if self.skipped is None or is_passed:
             trail = self._trails.setdefault(replica, Trail(_KEPT_EVENTS))
-            trail.add(run)
+            offset = trail.add(run)
             if is_passed:
-                trail.pass_before(run.offset + 1)
+                trail.pass_before(offset + 1)
 
     def resume(self, topic_id: str, end: int) -> int:
         """Return the offset from which to read the topic after a new connection. A backup may be from another one."""
@@ -209,12 +220,16 @@ class Agreement:
             self._topic_id = topic_id
             self.offset = self._runs_offset = 0
             self._seals.clear()
+            self._trails.clear()
+            self._forgotten.clear()
         self.skipped = None
         return self.forget_runs()
 
     def forget_runs(self) -> int:
         """Make room for the runs that were skipped, and return the offset from which to note them again."""
         offset = self._runs_offset if self.skipped is None else self.skipped
+        for _, trail in self._counting():
+            self._forgotten |= {key: run.offset for key, run in trail.runs.items() if run.is_stored}
         self._trails.clear()
         self.skipped = None
         self.leadership.read_at = -math.inf
@@ -222,34 +237,51 @@ class Agreement:
 
     # --- disputes -----------------------------------------------------------------------------------------------------
 
-    def _open_dispute(self, event: int, replica: str, run: Run) -> None:
-        self._publish_votes(Dispute(event=event, label=self._label_of(event), votes={replica: run.vote_on(event)}))
+    def _note_difference(self, event: int, replica: str, run: Run) -> None:
+        if not self._disputes.separates(self._replica, replica):
+            self._publish_votes(
+                event, {replica: run.vote_on(event), self._replica: self._own.runs[event].vote_on(event)}
+            )
 
-    def _publish_votes(self, dispute: Dispute) -> None:
-        if self._disputes.merge(dispute):
-            self._unpublished_disputes.add(dispute.event)
+    def _publish_votes(self, event: int, votes: dict[str, Vote], trusted: tuple[int, str] = (0, "")) -> None:
+        if self._disputes.merge(Dispute(event=event, label=self._label_of(event), votes=votes, trusted=trusted)):
+            self._unpublished_disputes.add(event)
+
+    def _win_disputes(self) -> None:
+        """Only the trusted replica acts on a Trust, because its readers may know different disputes at that moment."""
+        disputes = self._disputes.by_event
+        events = [event for event, dispute in disputes.items() if self._replica in dispute.votes]
+        if self._proposal is not None:
+            events.append(self._proposal.event)
+        for event in events:
+            number = disputes[event].trusted[0] if event in disputes else 0
+            self._publish_votes(event, {}, (number + 1, self._replica))
 
     def _count_votes(self) -> None:
-        for event in list(self._disputes.by_event):
+        for event, dispute in list(self._disputes.by_event.items()):
             trails = {**self._trails, self._replica: self._own}
-            votes = {name: trail.runs[event].vote_on(event) for name, trail in trails.items() if event in trail.runs}
-            if votes:
-                self._publish_votes(Dispute(event=event, label=self._label_of(event), votes=votes))
+            voters = [name for name, trail in trails.items() if event in trail.runs and name not in dispute.votes]
+            if voters:
+                self._publish_votes(event, {name: trails[name].runs[event].vote_on(event) for name in voters})
 
         proposals = {name: each.proposal for name, each in self.statuses.items() if each.proposal is not None}
         if self._turn:
             proposals.pop(self._replica, None)
         if self._proposal is not None:
             proposals[self._replica] = self._proposal
-        self.losers = self._disputes.losers(proposals)
-        self.loss = self._loss_at_origin() or self.losers.get(self._replica)
+        at_origin = self._losers_at_origin()
+        self.losers = self._disputes.losers(proposals, at_origin) | at_origin
+        self.loss = self.losers.get(self._replica)
 
-    def _loss_at_origin(self) -> Loss | None:
+    def _losers_at_origin(self) -> dict[str, Loss]:
         """Two replicas may have started at once, with different rows."""
-        own, first = self._origin, self.origin
-        if own is None or first is None or len({own.rows, first.rows} - {None}) < 2:
-            return None
-        return Loss("its starting rows", (first.by,))
+        if (first := self.origin) is None or first.rows is None:
+            return {}
+        rows = {name: each.rows for name, each in self.statuses.items()}
+        if self._origin is not None and (self._origin.at_ms, self._origin.by) > (first.at_ms, first.by):
+            rows[self._replica] = self._origin.rows
+        loss = Loss("its starting rows", (first.by,))
+        return {name: loss for name, each in rows.items() if each not in (None, first.rows)}
 
     # --- the active worker --------------------------------------------------------------------------------------------
 
@@ -260,11 +292,15 @@ class Agreement:
         self.topics = topics
         self.state = "serving"
         self._doubt = self._proposal = None
-        self._is_committing = False
+        self._is_committing = self._is_caught_up = False
         self._published = {}
         self.leadership.confirmed = None
-        if last is not None:
-            self._add_own(last)
+
+        earlier = self.statuses.get(self._replica)
+        self._has_applied = earlier is not None and earlier.has_applied
+        if last is not None:  # the earlier worker may have been killed before it published the sum
+            self._add_own(replace(last, release="" if earlier is None else earlier.release, is_stored=True))
+        self._count_votes()
 
     def note_caught_up(self) -> None:
         """Note that the replica has reached the end of its topics."""
@@ -276,6 +312,12 @@ class Agreement:
         """Return how many of the next events are worth applying now. `is_handled` is about the first."""
         if self.loss is not None:
             return 0
+        if self._mismatch_at is not None and self._mismatch_at in keys[1:]:
+            keys = keys[: keys.index(self._mismatch_at)]
+        if self._forgotten and (reached := self._forgotten.keys() & keys):
+            self.skipped = min(map(self._forgotten.pop, reached))
+            self._trails.clear()
+
         known = self._known(keys)
         if self.skipped is not None:
             return known
@@ -290,30 +332,55 @@ class Agreement:
         lasts = (trail.last_known(keys) for _, trail in self._counting())
         return max((last + 1 for last in lasts if last is not None), default=0)
 
+    def _has_outcome(self, event: int) -> bool:
+        """Return whether another replica has applied an event, and has recorded whether it has failed."""
+        return any(event in trail.runs and not trail.runs[event].is_stored for _, trail in self._counting())
+
     def verdicts(self) -> set[int]:
         """Return the ids of the events and timers that fail. What another replica has applied outranks a verdict."""
-        failed = {each.id for each in self._verdicts if not self._known([each.event])}
+        failed = {each.id for each in self._verdicts if not self._has_outcome(each.event)}
         return failed.union(*(trail.failed for _, trail in self._counting()))
 
     def verify(self, run: Run, *, proposes: bool = True) -> Mismatch | None:
         """Compare a transaction's sums before its commit. `proposes` is False if a difference has a local cause."""
         keys = run.keys.tolist()
-        earlier = self._proposal
-        for name, trail in list(self._trails.items()):
-            if name in self.losers or (event := trail.first_difference(run, keys)) is None:
-                continue
+        differences = []
+        for name, trail in self._counting():
+            if (event := trail.first_difference(run, keys)) is not None:
+                theirs = trail.runs[event]
+                is_explained = theirs.is_stored or theirs.release != self._release
+                differences.append((keys.index(event), is_explained, name, trail))
 
-            theirs = trail.runs[event]
-            self._proposal = None
-            if proposes and theirs.release == self._release:
-                self._open_dispute(event, name, theirs)
-                proposal = Proposal(event, run.vote_on(event))
-                is_same = earlier is not None and (earlier.event, earlier.vote.sum) == (event, proposal.vote.sum)
-                self._proposal = earlier if is_same else proposal
-            self._count_votes()
+        for index, is_explained, name, trail in sorted(differences):
+            event = keys[index]
+            if self._proposal is not None and self._proposal.event in keys[:index]:
+                last_good: int | None = keys.index(self._proposal.event)  # it has won, so commit it before the next
+            else:
+                last_good = trail.last_known(keys[:index])
+                is_void = self._withdraw_failure(event) or is_explained or not proposes
+                self._propose(Proposal(event, run.vote_on(event), is_void))
+
             if name not in self.losers:
-                return Mismatch(self._label_of(event), name, theirs.release)
+                self._mismatch_at = None if last_good is None else keys[last_good + 1]
+                return Mismatch(self._label_of(event), name, trail.runs[event].release)
         return None
+
+    def _propose(self, proposal: Proposal) -> None:
+        earlier = self._proposal
+        if earlier is not None and (earlier.event, earlier.vote.sum) == (proposal.event, proposal.vote.sum):
+            proposal = proposal._replace(vote=earlier.vote)  # a new time would need a new record
+        self._proposal = proposal
+        if not proposal.is_void:
+            self._publish_votes(proposal.event, {})
+        self._count_votes()
+
+    def _withdraw_failure(self, event: int) -> bool:
+        """Return whether an event has failed here. Another replica has another result, so the cause was local."""
+        failures = [each for each in (*self._verdicts, self._doubt) if each is not None and each.event == event]
+        self._verdicts = deque((each for each in self._verdicts if each not in failures), _MAX_VERDICTS)
+        if self._doubt in failures:
+            self._doubt = None
+        return bool(failures)
 
     def may_commit(self, run: Run, now_s: float, *, is_exempt: bool = False) -> bool:
         """Return whether a verified transaction may commit. If so, call `note_commit` or `note_rollback` next.
@@ -322,8 +389,9 @@ class Agreement:
         """
         is_known = not len(run) or is_exempt or self._known(run.keys[-1:].tolist())
         is_leading = self.skipped is None and self.leadership.may_commit(self.others(), now_s)
-        self._is_committing = self.loss is None and bool(is_known or is_leading)
-        return self._is_committing
+        is_allowed = self.loss is None and bool(is_known or is_leading)
+        self._is_committing = is_allowed and not is_known
+        return is_allowed
 
     def note_rollback(self) -> None:
         """Note that the database has refused the commit."""
@@ -332,22 +400,24 @@ class Agreement:
     def note_commit(self, run: Run) -> None:
         """Note a commit."""
         self._is_committing = False
-        self._doubt = None
+        self._doubt = self._mismatch_at = None
         self._add_own(run)
+        self._count_votes()
 
     def _add_own(self, run: Run) -> None:
         keys = run.keys.tolist()
         self._own.add(replace(run, offset=0))
         self._own.pass_before(1)
         self._unpublished.append(run)
-        self._last_key = keys[-1] if keys else self._last_key
+        self._last_key = keys[-1] if keys else None
+        self._has_applied = True
 
         offsets = []
         for name, trail in self._trails.items():
             if (last := trail.last_known(keys)) is None:
                 continue
-            if name not in self.losers and (event := trail.first_difference(run, keys)) is not None:
-                self._open_dispute(event, name, trail.runs[event])
+            if (event := trail.first_difference(run, keys)) is not None:
+                self._note_difference(event, name, trail.runs[event])
             offsets.append(trail.runs[keys[last]].offset)
             trail.pass_before(offsets[-1])
         if offsets or (self._is_caught_up and self.skipped is None):
@@ -355,7 +425,6 @@ class Agreement:
 
         if self._proposal is not None and self._proposal.event in self._own.runs:
             self._proposal = None
-        self._count_votes()
 
     def note_doubt(self, failure: Failure, now_s: float) -> None:
         """Note that the next event fails here."""
@@ -367,7 +436,7 @@ class Agreement:
         """Return whether the doubt is the failure of all running replicas, or None if that is not known yet."""
         doubt = self._doubt
         assert doubt is not None, "it was noted"
-        if self._known([doubt.event]):
+        if self._has_outcome(doubt.event):
             return False
 
         running = [each for each in self.others() if each.release == self._release and not each.is_stopped]
@@ -394,6 +463,9 @@ class Agreement:
         if not self._turn:
             return None
         facts = self._facts()
+        earlier_lead = self._published.get("lead") or self._own_lead()
+        if self._is_committing:  # the results must precede an acknowledgement of a claim
+            facts["lead"] = earlier_lead
         is_urgent = is_last or self.is_urgent or facts != self._published
 
         since_s = now_s - self._published_at
@@ -403,8 +475,8 @@ class Agreement:
             return None
 
         runs = self._take_runs()
-        if self._unpublished or self._is_committing:  # the results must precede an acknowledgement of a claim
-            facts["lead"] = self._published.get("lead") or self._own_lead()
+        if self._unpublished:
+            facts["lead"] = earlier_lead
         disputes = tuple(each for each in self._disputes.by_event.values() if each.event in self._unpublished_disputes)
         self._unpublished_disputes.clear()
         self._published = facts
@@ -434,9 +506,10 @@ class Agreement:
         return {
             "lead": self.leadership.announced,
             "origin": self.origin or self._origin,
+            "rows": self._origin and self._origin.rows,
             "topics": self.topics,
             "state": self.state if self.loss is None else "differs",
-            "has_applied": self._last_key is not None,
+            "has_applied": self._has_applied,
             "doubt": self._doubt,
             "proposal": self._proposal,
         }
@@ -446,7 +519,7 @@ class Agreement:
         events = 0
         while self._unpublished:
             run = self._unpublished[0]
-            if runs and (events + len(run) > MAX_RUN_EVENTS or run.release != runs[0].release):
+            if runs and (events + len(run) > MAX_RUN_EVENTS or run.is_stored or runs[0].is_stored):
                 break
             runs.append(self._unpublished.popleft())
             events += len(run)

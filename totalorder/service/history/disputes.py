@@ -1,8 +1,8 @@
 """Decides which replicas are wrong, from their votes on the events at which their sums differ.
 
-The sum with the most votes stands. In a tie, a committed sum beats a proposed one, and then the earlier beats the
-later. Disputes are decided in the order in which they began, and a loser has no vote in later ones. So all replicas
-that know the same votes find the same losers, and at least one replica has not lost.
+The sum of a trusted replica stands, or else the one with the most votes. In a tie, a committed sum beats a proposed
+one, and then the earlier beats the later. Disputes are decided in the order in which they began, and a loser has no
+vote in later ones. So all replicas that know the same votes find the same losers, and at least one has not lost.
 """
 
 from collections import defaultdict
@@ -36,34 +36,37 @@ class Disputes:
 
     def merge(self, dispute: Dispute) -> bool:
         """Add a dispute or its votes. Returns whether anything was new."""
-        known = self.by_event.get(dispute.event)
-        votes = {} if known is None else dict(known.votes)
+        known = self.by_event.get(dispute.event, dispute)
+        votes = dict(known.votes)
         for replica, vote in dispute.votes.items():
             votes[replica] = min(vote, votes.get(replica, vote))
-        label = (known and known.label) or dispute.label
+        trusted = max(known.trusted, dispute.trusted)
+        merged = Dispute(event=dispute.event, label=known.label or dispute.label, votes=votes, trusted=trusted)
 
-        self.by_event[dispute.event] = Dispute(event=dispute.event, label=label, votes=votes)
+        is_new = merged != self.by_event.get(dispute.event)
+        self.by_event[dispute.event] = merged
         if len(self.by_event) > MAX_DISPUTES:
-            oldest = self._in_order()[0]
-            self.excluded |= _losers(oldest, {}, self.excluded).keys()
+            oldest = next(iter(self.by_event.values()))
+            self.excluded |= self.losers({}).keys() & oldest.votes.keys()
             del self.by_event[oldest.event]
-        return known != self.by_event.get(dispute.event, known)
+        return is_new
 
-    def losers(self, proposals: Mapping[str, Proposal]) -> dict[str, Loss]:
-        """Return the replicas that have committed a sum which does not stand."""
-        losers = dict.fromkeys(self.excluded, Loss())
+    def separates(self, first: str, second: str) -> bool:
+        """Return whether two replicas have committed different sums in a dispute, so that another would add nothing."""
+        votes = (dispute.votes for dispute in self.by_event.values())
+        return any(first in each and second in each and each[first].sum != each[second].sum for each in votes)
+
+    def losers(self, proposals: Mapping[str, Proposal], earlier: Iterable[str] = ()) -> dict[str, Loss]:
+        """Return the replicas that have committed a sum which does not stand, and those that have lost `earlier`."""
+        losers = dict.fromkeys([*self.excluded, *earlier], Loss())
         for dispute in self._in_order():
-            proposed = {replica: each.vote for replica, each in proposals.items() if each.event == dispute.event}
+            proposed = {
+                replica: each.vote
+                for replica, each in proposals.items()
+                if each.event == dispute.event and (not each.is_void or replica == dispute.trusted[1])
+            }
             losers |= _losers(dispute, proposed, losers)
         return losers
-
-    def trust(self, replica: str, proposal: Proposal | None) -> None:
-        """Let a replica win all its disputes."""
-        for dispute in self.by_event.values():
-            proposed = proposal.vote if proposal is not None and proposal.event == dispute.event else None
-            if (own := dispute.votes.get(replica, proposed)) is not None:
-                self.excluded |= {other for other, vote in dispute.votes.items() if vote.sum != own.sum}
-        self.excluded.discard(replica)
 
     def forget(self, replicas: Iterable[str]) -> None:
         """Remove the votes of replicas that have followed another order."""
@@ -87,9 +90,10 @@ def _losers(dispute: Dispute, proposed: Mapping[str, Vote], earlier: Iterable[st
     for replica in sorted(votes.keys() - set(earlier)):
         sides[votes[replica].sum].append(replica)
 
-    def strength(side: list[str]) -> tuple[int, bool, int, str]:
+    def strength(side: list[str]) -> tuple[bool, int, bool, int, str]:
         is_committed = any(replica in dispute.votes for replica in side)
-        return len(side), is_committed, -min(votes[replica].at_ms for replica in side), side[0]
+        first_ms = min(votes[replica].at_ms for replica in side)
+        return dispute.trusted[1] in side, len(side), is_committed, -first_ms, side[0]
 
     winners = max(sides.values(), key=strength, default=[])
     loss = Loss(dispute.label, tuple(winners))

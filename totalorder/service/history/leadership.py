@@ -3,6 +3,8 @@
 A worker *claims* the lead by a record. Another release may still be committing then, so the claim takes effect once
 each replica of that release has acknowledged it, which it does between two transactions and after its results. One
 that is silent is waited for until its *lease* is over: a worker commits only if it has just read the whole history.
+
+Regions see each other's records late. There, a worker also waits until a claim that crosses its own record can arrive.
 """
 
 import math
@@ -14,6 +16,8 @@ LEASE_S = 1.5
 """For how long after it was at the end of the history a worker may commit."""
 HANDOVER_S = 2.5
 """How long a claim waits for a silent replica. It covers the lease, and the way of that replica's last results."""
+ROUND_TRIP_S = 1.0
+"""How long a record may take to another region and back."""
 TAKEOVER_S = 3.0
 """How long a worker waits for the leading release to apply an event, before it claims the lead."""
 
@@ -36,6 +40,7 @@ class Leadership:
         self.read_at = -math.inf
 
         self._known_at: float | None = None
+        self._confirmed_at = 0.0
         self._claim = Lead()
         self._has_led = False
         self._waiting: tuple[int, float] | None = None
@@ -58,6 +63,12 @@ class Leadership:
             self.lead = lead
             self._known_at = now_s
 
+    def confirm(self, lead: Lead | None, now_s: float) -> None:
+        """Note the Lead of this worker's own record, or None for a record of the replica's other workers."""
+        if lead != self.confirmed:
+            self.confirmed = lead
+            self._confirmed_at = now_s
+
     def _settle(self, now_s: float) -> None:
         self._known_at = now_s if self._known_at is None else self._known_at
         if now_s - self._known_at >= HANDOVER_S:
@@ -68,7 +79,8 @@ class Leadership:
         self._settle(now_s)
         if self.lead.release != self._release or self.confirmed != self.lead or now_s - self.read_at > LEASE_S:
             return False
-        return not any(self._may_still_commit(other) for other in others)
+        is_recent = now_s - self._confirmed_at < ROUND_TRIP_S
+        return not any(self._may_still_commit(other) or (is_recent and other.site is not None) for other in others)
 
     def _may_still_commit(self, other: Status) -> bool:
         was_leading = other.release == other.lead.release != self._release

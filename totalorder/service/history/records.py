@@ -57,18 +57,26 @@ class Vote(NamedTuple):
 
 
 class Dispute(_Value):
-    """An event after which sums differ, with the votes of the replicas that have committed it."""
+    """An event after which sums differ, with the votes of the replicas that have committed it.
+
+    `trusted` is the number of the operator's last decision, and the replica that it has chosen.
+    """
 
     event: int
     label: str
     votes: dict[str, Vote]
+    trusted: tuple[int, str] = (0, "")
 
 
 class Proposal(NamedTuple):
-    """A vote of a replica that has not committed the event, because another has recorded a different sum."""
+    """A vote of a replica that has not committed the event, because another has recorded a different sum.
+
+    It `is_void` if another release or a local failure may explain that, and then counts only if the replica is trusted.
+    """
 
     event: int
     vote: Vote
+    is_void: bool = False
 
 
 class Failure(NamedTuple):
@@ -87,12 +95,14 @@ class EncodedRun(_Value):
     at_ms: int
     release: str
     failed: tuple[int, ...] = ()
+    is_stored: bool = False
 
 
 class Status(_Value):
     """All that other replicas must know of one, and its news: a `run`, and `disputes`.
 
-    `doubt` is set while it cannot apply an event. `site` is added by the reader, for a record of another region.
+    `origin` is the earliest that it knows, and `rows` is from its own. `doubt` is set while it cannot apply an event.
+    `site` is added by the reader, for a record of another region.
     """
 
     v: int = VERSION
@@ -103,6 +113,7 @@ class Status(_Value):
     handles: tuple[str, ...]
     lead: Lead
     origin: Origin
+    rows: int | None = None
     topics: Topics
     state: State = "serving"
     is_stopped: bool = False

@@ -2,7 +2,7 @@
 
 from collections import deque
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Self
 
 import numpy as np
@@ -22,6 +22,7 @@ class Run:
         at_ms: When the first was computed.
         release: The code that has computed them.
         failed: The ids of the events and timers that a verdict has failed.
+        is_stored: Whether it is a database's last event, which a worker has found at its start. `failed` is unknown.
         offset: The run's place in the history.
     """
 
@@ -30,6 +31,7 @@ class Run:
     at_ms: int
     release: str
     failed: tuple[int, ...] = ()
+    is_stored: bool = False
     offset: int = 0
 
     def __len__(self) -> int:
@@ -38,9 +40,8 @@ class Run:
     @classmethod
     def decoded(cls, run: EncodedRun, offset: int) -> Self:
         """Convert the run of a record."""
-        keys = np.frombuffer(run.keys, "<u8")
-        sums = np.frombuffer(run.sums, "<u4")
-        return cls(keys=keys, sums=sums, at_ms=run.at_ms, release=run.release, failed=run.failed, offset=offset)
+        arrays = {"keys": np.frombuffer(run.keys, "<u8"), "sums": np.frombuffer(run.sums, "<u4")}
+        return cls(**vars(run) | arrays, offset=offset)
 
     def vote_on(self, key: int) -> Vote:
         """Return the sum after one of the events."""
@@ -55,6 +56,7 @@ def encoded(runs: Sequence[Run]) -> EncodedRun:
         at_ms=runs[0].at_ms,
         release=runs[0].release,
         failed=tuple(each for run in runs for each in run.failed),
+        is_stored=runs[0].is_stored,
     )
 
 
@@ -64,26 +66,39 @@ class Trail:
     Attributes:
         runs: The run of each event.
         failed: See Run.
+        ahead_events: How many events the reader has yet to reach.
     """
 
     def __init__(self, kept: int) -> None:
         self.runs: dict[int, Run] = {}
         self.failed: set[int] = set()
+        self.ahead_events = 0
         self._kept = kept
         self._ahead: deque[Run] = deque()
         self._passed: deque[Run] = deque()
         self._passed_events = 0
 
-    def add(self, run: Run) -> None:
-        """Add the replica's next run."""
-        self.runs.update(dict.fromkeys(run.keys.tolist(), run))
+    def add(self, run: Run) -> int:
+        """Add a run, and return the offset from which the history has this one and all of later events."""
+        keys = run.keys.tolist()
+        if run.is_stored and self.last_known(keys) is not None and self.first_difference(run, keys) is None:
+            return self.runs[keys[0]].offset  # the first record of an event has its release, time and verdicts
+
+        place = len(self._ahead)
+        while place and self._ahead[place - 1].at_ms > run.at_ms:  # a fenced worker has published it late
+            place -= 1
+            run = replace(run, offset=self._ahead[place].offset)
+        self._ahead.insert(place, run)
+        self.ahead_events += len(run)
+        self.runs.update(dict.fromkeys(keys, run))
         self.failed.update(run.failed)
-        self._ahead.append(run)
+        return run.offset
 
     def pass_before(self, offset: int) -> None:
         """Note that the reader has committed all events of the runs before this offset."""
         while self._ahead and self._ahead[0].offset < offset:
             self._passed.append(self._ahead.popleft())
+            self.ahead_events -= len(self._passed[-1])
             self._passed_events += len(self._passed[-1]) + 1
 
         while self._passed_events > self._kept and len(self._passed) > 1:
