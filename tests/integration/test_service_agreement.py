@@ -22,7 +22,7 @@ from totalorder.cli.app import main
 from totalorder.kafka.kafka_python import clients
 
 pytestmark = pytest.mark.broker
-BOUND_S = 20
+BOUND_S = 60
 
 
 class Shop(ExitStack):
@@ -181,7 +181,7 @@ def test_old_code_does_not_reject_a_request_of_a_new_type(shop, caplog):
     standby = shop.start("eu", also_refunds, "2")
     assert shop.submit(standby, pay(20, kind="payment")) == 20
     assert shop.submit(standby, pay(5, kind="refund"), id="r") == 15
-    await_hold(caplog, "us", "with the release 2 instead of 1")
+    await_hold(caplog, "us", "NeedsRelease")
     shop.await_status("is waiting for a release")
 
     us = shop.launch("us", also_refunds, "2")
@@ -205,7 +205,7 @@ def test_new_code_repeats_the_rejection_of_an_event_that_came_before_it(shop):
     shop.await_balances("eu us", ann=17)
 
 
-def test_a_changed_rule_commits_no_difference_and_a_rollback_repairs_nothing(shop, caplog):
+def test_a_changed_rule_commits_no_difference_and_a_rollback_is_enough(shop, caplog):
     eu, us = shop.start("eu"), shop.start("us")
     shop.stop(us)
     assert shop.submit(eu, pay(100)) == 100
@@ -227,6 +227,8 @@ def test_a_rolling_deploy_of_a_changed_rule_takes_effect_at_one_event(shop, capl
 
     eu = shop.deploy(eu, "eu", with_fee, "2")
     assert shop.submit(eu, pay(1)) == 101
+    wait_until(lambda: eu._worker._history.agreement.leadership.is_newest, "the new release leads")
+    assert shop.submit(us, pay(0)) == 101
     assert shop.submit(eu, pay(100)) == 200
     await_hold(caplog, "us", "with the release 2 instead of 1")
     assert shop.balances("us") == {"ann": 101}

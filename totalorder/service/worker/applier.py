@@ -51,8 +51,8 @@ _RULES_S = 30.0
 """How often a busy replica reads the schema again. It also does so after each failure."""
 YIELD_S = 60.0
 """After this long at one event, the process lets a standby try. A rolling deploy of the fix would otherwise wait."""
-RELEASE_YIELD_S = 3.0
-"""The same if the event needs another release."""
+RELEASE_YIELD_S = 15.0
+"""If the event needs another release, it does so at once, and then after twice the time, up to this."""
 _MAX_REFUSALS = 2
 """One for the timers that fire before an event, and one for the event."""
 _HOLDING = (MustWait, SchemaBehind, StoreUnavailable)
@@ -271,8 +271,13 @@ class Applier:
         attempts.refusals = 0
         attempts.is_local = False
         attempts.holds += 1
-        yield_s = RELEASE_YIELD_S if isinstance(error, NeedsRelease) else YIELD_S
-        return self._wait(error, attempts.holds) and time.monotonic() < attempts.began + yield_s
+        if not self._wait(error, attempts.holds):
+            return False
+
+        tried_s = time.monotonic() - attempts.began
+        if isinstance(error, NeedsRelease):
+            return tried_s < min(self._hold.age_s() - tried_s, RELEASE_YIELD_S)
+        return tried_s < YIELD_S
 
     def _narrow(self, error: Exception, size: int) -> bool:
         """Make the next batch smaller if the first event may be innocent. Returns whether it has."""
@@ -320,10 +325,12 @@ class Applier:
             source.journal.note_retry(event.sequence, failures + 1)
 
         wait_s = _BACKOFF.wait_s(failures) or 0.0
+        earlier = self._hold.age_s() and self._hold.detail
         self._hold.note(event, cause if is_handlers and isinstance(cause, Exception) else error)
         self._gate.note_state(self._hold.state)
         text = f"replica {self._program.settings.id!r} is held at {event_label(event)}, and retries in {wait_s:g} s"
-        log_failure(logging.WARNING, text, cause, has_trace=is_handlers and failures == 1)
+        if not isinstance(error, NeedsRelease) or failures == 1 or self._hold.detail != earlier:
+            log_failure(logging.WARNING, text, cause, has_trace=is_handlers and failures == 1)
         resting: Any = self._host.rest(wait_s)
         run_blocking(resting)
         return not self._subscriber.stopped
