@@ -92,7 +92,7 @@ class Agreement:
         self._runs_offset = view.runs_offset
         self.skipped: int | None = None
         self._forgotten: dict[int, int] = {}
-        """The events with which records go on after a kill, and their offsets. A search for the lost sums drops them."""
+        """The offset of each stored run that `forget_runs` has dropped. The sums before one may be lost."""
 
         self._turn = ""
         """It tells this worker's records from those of the replica's other workers. It is empty in a standby."""
