@@ -16,16 +16,15 @@ from totalorder.cli.app import main
 from totalorder.demo.sequencer import create_topics
 from totalorder.kafka.kafka_python import clients
 from totalorder.kafka.producing.inspector import TopicInspector
-from totalorder.service.worker import ticker
 
 pytestmark = pytest.mark.broker
 
 
 @pytest.fixture
 def shop(broker, new_topic, unique_name, tmp_path):
-    servers, events, own = broker.bootstrap_servers, new_topic("events"), new_topic("own")
+    servers, events = broker.bootstrap_servers, new_topic("events")
     with (
-        ThreadSequencer(servers, unique_name("shop"), (events, own), partitions=1) as job,
+        ThreadSequencer(servers, unique_name("shop"), (events,), partitions=1) as job,
         clients.producer(servers) as producer,
         closing(TopicInspector(servers, {})) as inspector,
     ):
@@ -34,7 +33,7 @@ def shop(broker, new_topic, unique_name, tmp_path):
         def service(replica, handler, **options):
             where = SimpleNamespace(domain=job.domain, bootstrap_servers=servers)
             url = f"sqlite:///{tmp_path}/{replica}.db"
-            made = service_of(where, url, handler, topic=events, replica=replica, own_topic=own, **options)
+            made = service_of(where, url, handler, topic=events, replica=replica, **options)
             made.on_timer("due")(lambda name, state: state.add(Account(name, state.event.timestamp_ms)))
             return made
 
@@ -44,7 +43,7 @@ def shop(broker, new_topic, unique_name, tmp_path):
         def publish(value):
             return producer.send(events, json.dumps(value).encode()).get(60).timestamp
 
-        yield SimpleNamespace(job=job, own=own, service=service, read=read, publish=publish)
+        yield SimpleNamespace(job=job, own=f"{job.domain}.services", service=service, read=read, publish=publish)
 
 
 @pytest.mark.parametrize("error_s", [86_400, -86_400])
@@ -54,7 +53,7 @@ def test_a_wrong_clock_fires_no_timer_early_and_delays_none(error_s, shop, monke
             state.set_timer("due", name, timedelta(seconds=delay_s))
 
     wrong = SimpleNamespace(time=lambda: time.time() + error_s, monotonic=time.monotonic)
-    monkeypatch.setattr(ticker, "time", wrong)
+    monkeypatch.setattr("totalorder.service.worker.clients.time", wrong)
     monkeypatch.setattr("kafka.record.default_records.time", wrong)  # the producer's own timestamps
     with running(shop.service("a", schedule)) as service:
         wait_until(lambda: service.ready, "the service runs")

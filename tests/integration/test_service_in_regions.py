@@ -2,9 +2,11 @@
 
 import asyncio
 import runpy
+import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager
 from datetime import timedelta
+from uuid import uuid4
 
 import pytest
 from fastapi.testclient import TestClient
@@ -26,7 +28,7 @@ from totalorder.local.broker import LocalBroker
 
 pytestmark = pytest.mark.broker
 REGIONS = ("eu", "us")
-TOPICS = ("deposits", "transfers", "bank.ordered", "bookings", "events", "tally.own", "tally.ordered", "tally.out")
+TOPICS = ("deposits", "transfers", "bank.ordered", "bookings", "events", "tally.ordered", "tally.out")
 
 
 @pytest.fixture(scope="module")
@@ -51,45 +53,96 @@ def federation(tmp_path_factory):
 
 
 @contextmanager
-def bank_in(region, federation, folder):
-    """Run a region's export and the cookbook's bank, and yield an HTTP client."""
-    site = to.Federation.load(federation).site(region)
-    settings = ExportSettings(
-        id=f"bank-{region}",
-        topics=("deposits", "transfers"),
-        to="bank.ordered",
-        federation=federation,
-        home=region,
-        bootstrap_servers=site.bootstrap_servers,
-        start_timeout_s=BOUND_S,
-    )
-    environment = {
-        "DOMAIN": site.domain,
-        "KAFKA_SERVERS": site.bootstrap_servers,
-        "DATABASE_URL": f"sqlite:///{folder}/{region}.db",
-        "REPLICA": region,
-        "EXPORT": settings.id,
-        "TOPICS": settings.to,
-    }
-    with pytest.MonkeyPatch.context() as patch:
-        for name, value in environment.items():
-            patch.setenv(name, value)
-        app = runpy.run_path(str(COOKBOOK_BANK))["app"]
-
+def exporting(site, federation, export_id, topics, to_topic):
+    where = {"federation": federation, "home": site.name, "bootstrap_servers": site.bootstrap_servers}
+    settings = ExportSettings(id=export_id, topics=topics, to=to_topic, start_timeout_s=BOUND_S, **where)
     running = Running(Export(settings, "earliest"))
     try:
-        with TestClient(app) as client:
-            yield client
+        yield
     finally:
         running.export.stop()
         running.join()
 
 
-def test_the_bank_runs_in_two_regions_with_only_other_settings(federation, tmp_path):
+class Banks(ExitStack):
+    """Runs an export and the cookbook's bank in each region. `clients` has an HTTP client for each."""
+
+    def __init__(self, federation, folder):
+        super().__init__()
+        self._sites = to.Federation.load(federation)
+        self._folder = folder
+        self._workers = {}
+        self.clients = {}
+        self.locks = {region: threading.Lock() for region in REGIONS}
+        """Held during a request, so that a deploy drains a worker before it stops it."""
+
+        for site in self._sites.sites:
+            self.enter_context(exporting(site, federation, f"bank-{site.name}", TOPICS[:2], "bank.ordered"))
+            self.deploy(site.name, COOKBOOK_BANK)
+
+    def deploy(self, region, program):
+        """Start a worker, and stop the region's earlier one once it is ready."""
+        site = self._sites.site(region)
+        environment = {
+            "DOMAIN": site.domain,
+            "KAFKA_SERVERS": site.bootstrap_servers,
+            "DATABASE_URL": f"sqlite:///{self._folder}/{region}.db",
+            "REPLICA": region,
+            "EXPORT": f"bank-{region}",
+            "TOPICS": "bank.ordered",
+        }
+        with pytest.MonkeyPatch.context() as patch:
+            for name, value in environment.items():
+                patch.setenv(name, value)
+            app = runpy.run_path(str(program))["app"]
+
+        old, self._workers[region] = self._workers.get(region), self.enter_context(ExitStack())
+        client = self._workers[region].enter_context(TestClient(app))
+        if old is not None:
+            wait_until(lambda: client.get("/ready").is_success, f"{region} is ready", bound_s=BOUND_S)
+        with self.locks[region]:
+            self.clients[region] = client
+        if old is not None:
+            old.close()
+
+
+def deploy_under_load(banks, program):
+    """Return the number of deposits, each of which has succeeded."""
+    is_over, done = threading.Event(), []
+
+    def load(region):
+        while not is_over.wait(0.01):
+            with banks.locks[region]:
+                response = banks.clients[region].post(
+                    "/deposits", json={"id": uuid4().hex, "target": "cy", "amount": 1}
+                )
+            response.raise_for_status()
+            done.append(region)
+
+    def await_deposits():
+        before = len(done)
+        wait_until(lambda: min(map(done[before:].count, REGIONS)) >= 10, "both regions serve", bound_s=BOUND_S)
+
+    with ThreadPoolExecutor() as pool:
+        loads = [pool.submit(load, region) for region in REGIONS]
+        try:
+            for region in REGIONS:
+                await_deposits()
+                banks.deploy(region, program)
+            await_deposits()
+        finally:
+            is_over.set()
+            for each in loads:
+                each.result()
+    return len(done)
+
+
+def test_the_bank_runs_in_two_regions_with_only_other_settings_and_is_deployed_there(federation, tmp_path):
     def transfer(client, name, amount):
         return client.post("/transfers", json={"id": name, "source": "ann", "target": "bob", "amount": amount})
 
-    with bank_in("eu", federation, tmp_path) as eu, bank_in("us", federation, tmp_path) as us:
+    with Banks(federation, tmp_path) as banks:
+        eu, us = banks.clients.values()
         assert transfer(eu, "early", 7).json() == {"id": "early", "status": "rejected"}
         for client in (us, eu):
             response = client.post("/deposits", json={"id": "salary", "target": "ann", "amount": 10})
@@ -105,6 +158,13 @@ def test_the_bank_runs_in_two_regions_with_only_other_settings(federation, tmp_p
         for client in (eu, us):
             assert [client.get(f"/payments/{name}").json() for name in REGIONS] == results
             assert [client.get(f"/accounts/{name}").json()["balance"] for name in ("ann", "bob")] == [3, 7]
+
+        # The next release has another checksum, and also takes larger amounts.
+        program = tmp_path / "bank.py"
+        program.write_text(COOKBOOK_BANK.read_text().replace("lt=10**9", "lt=10**12"))
+        total = deploy_under_load(banks, program) + 10**10
+        assert banks.clients["us"].post("/deposits", json={"id": "large", "target": "cy", "amount": 10**10}).is_success
+        assert [client.get("/accounts/cy").json()["balance"] for client in banks.clients.values()] == [total, total]
 
 
 class Base(MappedAsDataclass, DeclarativeBase):
@@ -163,7 +223,7 @@ def test_regions_share_timers_and_outputs_and_are_compared_and_switched(federati
             return [record.value for record in records]
 
     def start(replica, **where):
-        options = {"models": ledger.Base, "create_tables": True, "own_topic": "tally.own", "rules": 2}
+        options = {"models": ledger.Base, "create_tables": True, "rules": 2}
         options |= {"outputs": ["tally.out"], "output_site": sites[0]}
         service = to.Service(
             "tally", database=f"sqlite:///{tmp_path}/{replica}.db", replica=replica, **options, **where
@@ -174,23 +234,14 @@ def test_regions_share_timers_and_outputs_and_are_compared_and_switched(federati
 
     def start_region(site):
         servers, export_id = site.bootstrap_servers, f"tally-{site.name}"
-        settings = ExportSettings(
-            id=export_id,
-            topics=("events", "tally.own"),
-            to="tally.ordered",
-            federation=federation,
-            home=site.name,
-            bootstrap_servers=servers,
-            start_timeout_s=BOUND_S,
+        stack.enter_context(exporting(site, federation, export_id, ("events",), "tally.ordered"))
+        return start(
+            site.name, domain=site.domain, bootstrap_servers=servers, export=export_id, topics=["tally.ordered"]
         )
-        running = Running(Export(settings, "earliest"))
-        stack.callback(running.join)
-        stack.callback(running.export.stop)
-        return start(site.name, domain=site.domain, bootstrap_servers=servers, export=export_id, topics=[settings.to])
 
     def command(verb, *flags):
         with pytest.raises(SystemExit) as end:
-            main(["service", verb, "tally", "--topic=tally.own", f"--federation={federation}", *flags])
+            main(["service", verb, "tally", f"--federation={federation}", *flags])
         return end.value.code, "".join(capsys.readouterr())
 
     with ExitStack() as stack:

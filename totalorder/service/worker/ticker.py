@@ -110,10 +110,10 @@ class Ticker(Chore):
 
         name = self._settings.name
         value = own_topic.encode(name, own_topic.TICK, by=self._settings.id)
-        began_wall = self._clients.time_s()
+        wall_ahead_s = self._clients.time_s() - time.monotonic()  # before the clock can be set again
         self._sent_ms = self._publisher.publish_message(own or self._services, name, value, self._is_open)
         self._sent_at = time.monotonic()
-        self._sent_at_wall = began_wall
+        self._sent_at_wall = self._sent_at + wall_ahead_s
 
     def _is_open(self) -> bool:
         return not self._closed.is_set()
