@@ -36,6 +36,7 @@ class Broker:
         self._raises_errors = raises_errors
 
         self.bugs: dict[object, BaseException] = {}
+        self.has_services = False
         self.shift_ms = 0
         self.lock = threading.Lock()
         self.states: dict[str, dict[str, Any]] = {}
@@ -63,6 +64,7 @@ class Broker:
                 f"Wrong domain: the Service has {domain!r}, and the MemoryDomain is named {names.domain!r}",
                 remedy="Give both the same `domain`",
             )
+        self.has_services = True
         with self.cluster.changed:
             self._create(names.services, 1)
             self.cluster.kafka.create(names.history, 1)
@@ -98,11 +100,6 @@ class Broker:
         elif self._raises_errors:
             self.bugs[interrupt] = error
             interrupt(error)
-
-    @property
-    def has_services(self) -> bool:
-        """Whether a service has an active worker."""
-        return bool(self._steps)
 
     def settle(self) -> None:
         """Make the running services publish the messages and outputs that are due."""

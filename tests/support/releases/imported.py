@@ -3,6 +3,8 @@
 Its source is a fixture, because a shallow clone lacks the commit. This command writes it:
 
     git archive COMMIT sequencer totalorder/subscriber totalorder/kafka ':(glob)totalorder/*.py' | xz
+
+From 0.11.0 on, it also has totalorder/service, totalorder/sites and totalorder/monitoring.
 """
 
 import importlib
@@ -14,13 +16,17 @@ from types import ModuleType
 _SOURCES = Path(__file__).resolve().parents[2] / "fixtures" / "subscribers"
 
 
-def subscriber_of(release: str, folder: Path) -> ModuleType:
-    """Return that release's `totalorder.subscriber`, unpacked into `folder`."""
+def unpack(release: str, folder: Path) -> None:
+    """Make `folder` an entry of PYTHONPATH that has a release."""
     with tarfile.open(_SOURCES / f"{release}.tar.xz") as packed:
         packed.extraction_filter = getattr(tarfile, "data_filter", None)  # since Python 3.11.4
         packed.extractall(folder)
     (folder / "sequencer").rename(folder / "totalorder" / "sequencer")
 
+
+def subscriber_of(release: str, folder: Path) -> ModuleType:
+    """Return that release's `totalorder.subscriber`, unpacked into `folder`."""
+    unpack(release, folder)
     current, finders = _take_modules(), sys.meta_path[:]
     sys.path.insert(0, str(folder))
     try:

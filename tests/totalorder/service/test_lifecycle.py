@@ -23,6 +23,7 @@ from totalorder.sequencer.wire.receipts_decoder import decode_receipts
 from totalorder.service import batch
 from totalorder.service.rows import workspace
 from totalorder.service.worker import applier, supervisor
+from totalorder.testing import MemoryDomain
 
 PAYMENT = {"to": "ann", "amount": 1}
 
@@ -271,3 +272,35 @@ def test_a_copy_without_the_services_own_tables_is_refused(domain, url):
     sql(url, "DROP TABLE totalorder_ledger_counters")
     with pytest.raises(to.StateError, match="Database is incomplete"):
         service_of(domain, url, replica="ap", initial="stored:ledger.us").run(signals=False)
+
+
+@pytest.mark.parametrize("is_request", [False, True])
+def test_a_test_gets_a_handlers_error_at_once(is_request, url):
+    with MemoryDomain() as domain:
+        service = service_of(domain, url, lambda payload, state: state.get(Account, "unknown").balance)
+
+        async def submit():
+            async with service.lifespan():
+                await service.submit("events", PAYMENT)
+
+        if not is_request:
+            domain.publish("events", PAYMENT)
+        with pytest.raises(AttributeError, match="balance"):
+            asyncio.run(submit()) if is_request else domain.run_until_idle(service.run)
+
+
+def test_a_topic_joins_before_the_domain_is_idle_unless_it_has_events(domain, url):
+    def with_topic(topic):
+        service = service_of(domain, url, code_version=topic)
+        service.on(topic)(deposit)
+        return service
+
+    domain.publish("early", PAYMENT)
+    domain.run_until_idle(service_of(domain, url).run)
+    with pytest.raises(to.SettingsError, match="Added topic has earlier events"):
+        with_topic("early").run(signals=False)
+
+    domain.run_until_idle(with_topic("refunds").run)
+    domain.publish("refunds", PAYMENT)
+    domain.run_until_idle(with_topic("refunds").run)
+    assert sql(url, "SELECT balance FROM accounts") == [(1,)]

@@ -37,7 +37,8 @@ class Chores:
         self._clients = clients
         self._ticker = Ticker(settings, clients, publisher, lambda: agreement.topics.own)
         self._outputs = OutputPublisher(settings, database, agreement.is_disputed) if settings.outputs else None
-        self._all = [self._ticker, TopicChanger(program, history, publisher), *filter(None, [self._outputs])]
+        changer = TopicChanger(program, history, publisher, clients)
+        self._all = [self._ticker, changer, *filter(None, [self._outputs])]
         self._started = ExitStack()
         self.close = self._started.close
 

@@ -275,7 +275,8 @@ class Worker:
         if self._history is None:
             with self._database.engine.connect() as connection:
                 view = start.load(connection, self._database.own, View) or View()
-            self._history = History(self._settings, self._program.handlers, view)
+            needed = [*self._program.handlers, *filter(None, [self._settings.own_topic])]
+            self._history = History(self._settings, needed, view)
         self._history.await_end(self._stopping.is_set)
         return self._history
 

@@ -6,6 +6,7 @@ from contextlib import closing
 
 from totalorder.errors import Error, SettingsError
 from totalorder.service import own_topic
+from totalorder.service.history.leadership import HANDOVER_S
 from totalorder.service.history.log import History
 from totalorder.service.history.records import Status, Topics
 from totalorder.service.program import Program
@@ -36,13 +37,15 @@ def check_no_earlier_events(program: Program, topics: Topics, known: Iterable[St
 
 
 class TopicChanger(Chore):
-    """Publishes the topics of this code, once its release is the newest. A topic stays while any replica handles it."""
+    """Publishes the topics of this code, once its release is the newest. A topic stays while any replica needs it."""
 
-    def __init__(self, program: Program, history: History, publisher: Publisher) -> None:
+    def __init__(self, program: Program, history: History, publisher: Publisher, clients: ServiceClients) -> None:
         super().__init__(program.settings.id, "change its topics")
         self._program = program
         self._history = history
         self._publisher = publisher
+        self._clients = clients
+        self._lead_due_at = time.monotonic() + HANDOVER_S
         self._sent: Topics | None = None
         self._sent_at = 0.0
 
@@ -56,13 +59,14 @@ class TopicChanger(Chore):
             needed = {topic for each in agreement.others() if not each.is_stopped for topic in each.handles}
 
         handled = tuple(sorted({*self._program.handlers, *needed.intersection(current.handled)}))
-        if (handled, settings.own_topic) == (current.handled, current.own):
+        own = current.own if current.own in needed else settings.own_topic
+        if (handled, own) == (current.handled, current.own):
             self._note_success()
             return _REPEAT_S
         if not is_newest:
-            return _CHECK_S
+            return self._clients.pause_s(_CHECK_S) if time.monotonic() < self._lead_due_at else _CHECK_S
 
-        wanted = Topics(handled=handled, own=settings.own_topic, epoch=max(epoch, current.epoch))
+        wanted = Topics(handled=handled, own=own, epoch=max(epoch, current.epoch))
         topic = settings.home().names.services
         if wanted == self._sent:
             if time.monotonic() < self._sent_at + _REPEAT_S:
