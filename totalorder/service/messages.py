@@ -109,8 +109,10 @@ class MessageBatch(Batch):
     def _apply_other(self, payload: Message | EventRejected | None) -> None:
         if isinstance(payload, EventRejected):
             self._reject(payload)
-            return
+        elif payload is not None:
+            self._apply_message(payload)
 
+    def _apply_message(self, payload: Message) -> None:
         match payload:
             case {"kind": own_topic.SWITCH}:
                 self._check_rules(payload["rules"])

@@ -264,6 +264,8 @@ class MemoryDomain:
     def _sync_one(self, subscriber: Subscriber[Any], timeout_s: float) -> None:
         """Raises _Bug if a service is held."""
         deadline = time.monotonic() + timeout_s
+        while self._is_starting(subscriber) and time.monotonic() < deadline:
+            time.sleep(_CHECK_S)
         while self._broker.has_services and time.monotonic() + _BUG_CHECK_S < deadline:
             with suppress(SyncTimeout):
                 return subscriber.sync(_BUG_CHECK_S)
@@ -271,6 +273,11 @@ class MemoryDomain:
                 raise _Bug(error)
             timeout_s = _BUG_CHECK_S
         return subscriber.sync(timeout_s)
+
+    def _is_starting(self, subscriber: Subscriber[Any]) -> bool:
+        """Return whether a Service has opened this subscriber, but does not publish its messages yet."""
+        is_services = self._cluster.job.names.services in subscriber.topics and subscriber._source.options.replica_of
+        return bool(is_services) and subscriber._source.condition() is None and subscriber in self._running()
 
     def run_until_idle(self, service: Callable[[], object], *, crash: bool = False, timeout_s: float = 30.0) -> None:
         """Call a service's function, and stop its subscribers once they have handled all events.

@@ -267,8 +267,8 @@ class Worker:
             subscriber, self._program, self._database, self._hold, self._limits, answer, chores, self._comparer, gate
         )
         source: Any = StreamInternals(subscriber).source
-        source.condition = lambda: self._condition(applier.kept)
         chores.start()
+        source.condition = lambda: self._condition(applier.kept)
         applier.run()
 
     def _read_history(self) -> History:
