@@ -16,7 +16,7 @@ DEPOSITS = f"{PREFIX}deposits"
 TRANSFERS = f"{PREFIX}transfers"
 
 ledger = to.Service(
-    "ledger",
+    environ.get("SERVICE", "ledger"),
     models=Base,
     create_tables=True,
     database=environ.get("DATABASE_URL", "sqlite:///bank.db"),
@@ -25,6 +25,7 @@ ledger = to.Service(
     bootstrap_servers=environ.get("KAFKA_SERVERS", "localhost:9092"),
     export=environ.get("EXPORT"),
     topics=environ.get("TOPICS", "").split() or None,
+    code_version=environ.get("RELEASE"),
 )
 app = FastAPI(lifespan=ledger.lifespan)
 

@@ -3,20 +3,21 @@
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import asdict, replace
+from pathlib import Path
 from typing import Any
 
 from totalorder.bench.harness.deployment import SHORT_JOB, Deployment, deployed
 from totalorder.bench.harness.outcome import Outcome, Request, progress
 from totalorder.bench.harness.topics import create_topics
 from totalorder.bench.replicas import quix, wrk
-from totalorder.bench.replicas.plan import DEFAULT_PARTS, OWN_TOPIC, PARTS, PLANS, Contender, Plan, Row
+from totalorder.bench.replicas.plan import DEFAULT_PARTS, PARTS, PLANS, Contender, Plan, Row
 from totalorder.bench.replicas.trials import Trials
 from totalorder.bench.services import bank
 from totalorder.bench.services.command import result_of, table_of
 from totalorder.bench.services.plan import Figures
 from totalorder.bench.services.stores import Stores
 from totalorder.demo.cdc.postgres import find_programs
-from totalorder.errors import Error
+from totalorder.errors import Error, SettingsError
 
 _JOB = ("--trigger-ms", "auto", *SHORT_JOB)
 Found = dict[Contender, list[Figures]]
@@ -38,6 +39,10 @@ def run(request: Request) -> Outcome:
     if "quix" in parts:
         quix.check_available(request.beside)
 
+    if "against" in parts and not Path(request.flags.get("against") or "", "totalorder/bench/replicas").is_dir():
+        remedy = "Install one with `pip install --no-deps --target DIR`, and give --against DIR"
+        raise SettingsError("The part against needs another release, from 0.11.0 on", remedy=remedy)
+
     found: Found = {}
     broken: list[str] = []
     progress("Starting a broker and the job")
@@ -47,7 +52,7 @@ def run(request: Request) -> Outcome:
         # Backlogs come first, because HTTP requests add to the topics of the bank on `run`.
         for group in _groups(contenders):
             with ExitStack() as servers:
-                found |= _measure(Trials(servers, stores, deployment, plan, request.beside), plan, group, broken)
+                found |= _measure(Trials(servers, stores, deployment, plan, request), plan, group, broken)
 
     results = [_result(row, found) for row in rows if all(each in found for each in _roles(row).values())]
     tables = [table_of("Replicas", results)] if results else []
@@ -57,13 +62,14 @@ def run(request: Request) -> Outcome:
 def _parts(request: Request) -> Sequence[str]:
     if request.flags.get("only"):
         return request.parts(PARTS)
-    return DEFAULT_PARTS if request.beside is None else (*DEFAULT_PARTS, "quix")
+    optional = {"quix": request.beside, "against": request.flags.get("against")}
+    return [*DEFAULT_PARTS, *(part for part, given in optional.items() if given)]
 
 
 def _prepare(deployment: Deployment, contenders: Sequence[Contender]) -> None:
     """Starts the job, and publishes each backlog once."""
     backlogs = list(dict.fromkeys(contender.backlog for contender in contenders))
-    topics = [OWN_TOPIC, *(topic for backlog in backlogs for topic in backlog.topics)]
+    topics = [topic for backlog in backlogs for topic in backlog.topics]
     create_topics(deployment.servers, topics)
     create_topics(deployment.servers, ["bank.parked"], cleanup_policy="compact")
     job = Deployment(deployment.servers, deployment.processes, [*deployment.topics, *topics], 1, deployment.domain)

@@ -1,4 +1,4 @@
-"""The bank of bank.py as a plain worker, with the feature that FEATURE names. Each trial has its own SERVICE name."""
+"""The bank of bank.py as a plain worker, with the feature that FEATURE names."""
 
 from datetime import timedelta
 from os import environ
@@ -6,7 +6,7 @@ from os import environ
 import totalorder as to
 from totalorder.bench.replicas.bank import DEPOSITS, TRANSFERS, pay
 from totalorder.bench.replicas.models import Account, Base, Deposit, Transfer
-from totalorder.bench.replicas.plan import OWN_TOPIC, Feature
+from totalorder.bench.replicas.plan import Feature
 
 FEATURE = Feature(environ["FEATURE"])
 OUTPUT = f"{environ['SERVICE']}.paid"
@@ -18,7 +18,6 @@ ledger = to.Service(
     create_tables=True,
     database=environ["DATABASE_URL"],
     replica=environ["REPLICA"],
-    own_topic=OWN_TOPIC,
     outputs=[OUTPUT] if FEATURE is Feature.OUTPUTS else [],
     digests=FEATURE is not Feature.NO_DIGESTS,
     domain=environ["DOMAIN"],

@@ -17,7 +17,6 @@ from totalorder.bench.harness.lifecycle import wait_until
 from totalorder.bench.harness.load import fast_producer, flush
 from totalorder.bench.replicas.backlogs import Backlog
 from totalorder.bench.replicas.models import SCHEMA
-from totalorder.bench.replicas.plan import OWN_TOPIC
 from totalorder.bench.services.plan import Figures
 from totalorder.demo.cdc.postgres import Postgres
 from totalorder.errors import Error
@@ -99,7 +98,7 @@ def pause(deployment: Deployment, postgres: Postgres, service: str, databases: S
     def compare_timed() -> tuple[float, float, str]:
         time.sleep(1)
         began_s = time.time()
-        verdict = compare(service, OWN_TOPIC, **where).verdict
+        verdict = compare(service, None, **where).verdict
         return began_s, time.time(), verdict
 
     with ThreadPoolExecutor(1) as pool:

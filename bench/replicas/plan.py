@@ -7,15 +7,15 @@ from typing import Any
 from totalorder.bench.harness.outcome import Size
 from totalorder.bench.replicas.backlogs import Backlog
 
-DEFAULT_PARTS = ("backlog", "bulk", "hot", "http", "latency", "digests", "timers", "outputs", "compare")
-PARTS = (*DEFAULT_PARTS, "memory", "quix")
-OWN_TOPIC = "bank.own"
+DEFAULT_PARTS = ("backlog", "bulk", "hot", "http", "deploy", "latency", "digests", "timers", "outputs", "compare")
+PARTS = (*DEFAULT_PARTS, "memory", "quix", "against")
 
 
 class Program(StrEnum):
     """The implementations of the bank."""
 
     SERVICE = "service"
+    EARLIER = "earlier service"
     HANDLER = "handler"
     CONSUMER = "consumer"
     ORM = "orm"
@@ -24,7 +24,7 @@ class Program(StrEnum):
 
 
 class Feature(StrEnum):
-    """What featured_bank.py does besides its payments. It always has an own topic."""
+    """What featured_bank.py does besides its payments."""
 
     NONE = "no feature"
     NO_DIGESTS = "no digests"
@@ -37,16 +37,21 @@ class Feature(StrEnum):
 
 @dataclass(frozen=True)
 class Contender:
-    """A program on a backlog. With `clients`, the backlog only funds the accounts, and HTTP requests are timed."""
+    """A program on a backlog. With `clients`, the backlog only funds the accounts, and HTTP requests are timed.
+
+    With `peer`, a second replica runs that release of the application. The first has the release "1".
+    """
 
     program: Program
     backlog: Backlog
     clients: int = 0
     feature: Feature | None = None
+    peer: str = ""
 
     def __str__(self) -> str:
         load = f"clients: {self.clients}" if self.clients else self.backlog.prefix.rstrip(".") or "short"
-        return f"{self.program} ({self.feature or load})"
+        peer = self.peer and f", a peer of release {self.peer}"
+        return f"{self.program} ({self.feature or load}{peer})"
 
 
 @dataclass(frozen=True)
@@ -124,6 +129,7 @@ class Plan:
 
         handler = Contender(Program.HANDLER, self._short)
         quix = Contender(Program.QUIX, deposits)
+        earlier = Contender(Program.EARLIER, uniform)
         memory = f"Peak memory, MB: {large.events:,} events : {small.events:,}"
         return [
             Row("backlog", "backlog", "Backlog, payments/s : the bank on run", service(uniform), handler, 25, 100),
@@ -132,6 +138,7 @@ class Plan:
             Row("hot", "hot", "Backlog, payments/s: one hot account : uniform", service(hot), service(uniform), 0.9, 1),
             Row("memory", "memory", memory, service(large), service(small), 1.2, 1, figure="peak_mb"),
             Row("quix", "quix", "Backlog, deposits/s : Quix Streams", service(deposits), quix),
+            Row("against", "against", "Backlog, payments/s : the other release", service(uniform), earlier, 0.9, 1),
         ]
 
     def _feature_rows(self) -> list[Row]:
@@ -164,9 +171,15 @@ class Plan:
         sql = replace(service, program=Program.SQL)
         single = Contender(Program.SERVICE, replace(funds, prefix="latency."), clients=1)
         handler = Contender(Program.HANDLER, self._short, clients=1)
+        earlier = Contender(Program.EARLIER, replace(funds, prefix="earlier."), clients=64)
+        one, two = (replace(service, backlog=replace(funds, prefix=f"peer{peer}."), peer=peer) for peer in "12")
         return [
             Row("http-orm", "http", "64 clients, payments/s : a plain service with an ORM", service, orm, 2.5, 6),
             Row("http-sql", "http", "64 clients, payments/s : a plain service with one statement", service, sql),
+            Row(
+                "deploy", "deploy", "64 clients, payments/s: two replicas of two releases : of one", two, one, 0.5, 0.9
+            ),
+            Row("against-http", "against", "64 clients, payments/s : the other release", service, earlier, 0.9, 1),
             Row("latency", "latency", "One client, median ms : the bank on run", single, handler, 1, 0.5, "p50_ms"),
         ]
 

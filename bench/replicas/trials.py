@@ -10,13 +10,13 @@ from dataclasses import dataclass
 from functools import cache
 from http.client import HTTPConnection
 from itertools import chain, count
-from pathlib import Path
 
 import psycopg
 
 import totalorder as to
 from totalorder.bench.harness.deployment import Deployment
 from totalorder.bench.harness.lifecycle import wait_until
+from totalorder.bench.harness.outcome import Request
 from totalorder.bench.harness.topics import create_topics
 from totalorder.bench.harness.usage import peak_mb
 from totalorder.bench.replicas import features, quix, wrk
@@ -35,11 +35,13 @@ Summary = tuple[dict[str, int], dict[str, int]]
 _BATCH_SIZE = inspect.signature(to.Service).parameters["batch_size"].default
 _WORKERS = {
     Program.SERVICE: "totalorder.bench.replicas.bank",
+    Program.EARLIER: "totalorder.bench.replicas.bank",
     Program.CONSUMER: "totalorder.bench.replicas.plain_consumer",
 }
 _FEATURED = "totalorder.bench.replicas.featured_bank"
 _APPLICATIONS = {
     Program.SERVICE: "totalorder.bench.replicas.bank:app",
+    Program.EARLIER: "totalorder.bench.replicas.bank:app",
     Program.HANDLER: "totalorder.bench.services.handler_bank:app",
     Program.ORM: "totalorder.bench.replicas.plain_services:orm",
     Program.SQL: "totalorder.bench.replicas.plain_services:sql",
@@ -54,6 +56,7 @@ _BALANCES = "SELECT name, balance FROM accounts"
 _STATUSES = "SELECT status, count(*) FROM payments GROUP BY status"
 _START_S, _BACKLOG_S = 600.0, 7_200.0
 _WARM_UP_S, _SETTLE_S = 1, 0.5
+_numbers = count()
 
 
 @dataclass(kw_only=True)
@@ -69,17 +72,15 @@ class _Running:
 class Trials:
     """The contenders' backlogs must be published. Servers start with their first trial, and end with the stack."""
 
-    def __init__(
-        self, stack: ExitStack, stores: Stores, deployment: Deployment, plan: Plan, beside: Path | None
-    ) -> None:
+    def __init__(self, stack: ExitStack, stores: Stores, deployment: Deployment, plan: Plan, request: Request) -> None:
         self._stack = stack
         self._stores = stores
         self._deployment = deployment
         self._processes = deployment.processes
         self._plan = plan
-        self._beside = beside
+        self._beside = request.beside
+        self._against = request.flags.get("against")
         self._servers: dict[Contender, _Running] = {}
-        self._numbers = count()
 
     def run(self, contender: Contender) -> Figures:
         """Runs one trial. Raises Error if its result is wrong."""
@@ -130,7 +131,7 @@ class Trials:
     def _apply_with_quix(self, contender: Contender) -> Figures:
         backlog = contender.backlog
         servers = self._deployment.servers
-        name = f"quix_{next(self._numbers)}"
+        name = f"quix_{next(_numbers)}"
         environment = self._environment(contender, name) | {"STATE_DIR": str(self._processes.folder / name)}
         process = self._processes.start_program(name, self._beside, "-I", quix.PROGRAM, environment=environment)
         try:
@@ -162,8 +163,8 @@ class Trials:
         return figures
 
     def _new_service(self, contender: Contender) -> str:
-        """Returns a name whose progress and ticks no other trial has."""
-        service = f"ledger{next(self._numbers)}"
+        """Returns a name whose history, progress and ticks no other trial has."""
+        service = f"ledger{next(_numbers)}"
         if contender.feature is Feature.OUTPUTS:
             create_topics(self._deployment.servers, [f"{service}.paid"])
         return service
@@ -172,10 +173,14 @@ class Trials:
 
     def _serve(self, contender: Contender) -> Figures:
         if contender not in self._servers:
-            self._servers[contender] = server = self._stack.enter_context(self._started(contender))
+            service = self._new_service(contender)
+            self._servers[contender] = server = self._stack.enter_context(self._started(contender, service))
             if contender.program not in (Program.ORM, Program.SQL):
                 self._wait_for_backlog(server.database, contender.backlog)
             wait_until(lambda: _is_ready(server.port), f"Starting {contender}", _START_S, check=self._processes.check)
+            if contender.peer:  # It starts last, so its release leads, and the server must wait for its results.
+                peer = self._started(Contender(contender.program, contender.backlog), service, contender.peer)
+                self._wait_for_backlog(self._stack.enter_context(peer).database, contender.backlog)
             self._post(contender, _WARM_UP_S)
 
         figures = self._post(contender, self._plan.seconds)
@@ -189,7 +194,7 @@ class Trials:
         figures = wrk.post_transfers(
             f"http://{HOST}:{server.port}",
             self._processes.folder,
-            run=next(self._numbers),
+            run=next(_numbers),
             clients=contender.clients,
             seconds=seconds,
             accounts=contender.backlog.accounts,
@@ -213,7 +218,7 @@ class Trials:
     # --- processes ----------------------------------------------------------------------------------------------------
 
     @contextmanager
-    def _started(self, contender: Contender, service: str = "") -> Iterator[_Running]:
+    def _started(self, contender: Contender, service: str, release: str = "1") -> Iterator[_Running]:
         """Runs a contender on a new database, under a new replica name."""
         program = contender.program
         url = self._stores.create_database(_schema_of(contender, service, self._plan))
@@ -225,8 +230,10 @@ class Trials:
             command = [_WORKERS[program] if contender.feature is None else _FEATURED]
 
         environment = self._environment(contender, name) | {"DATABASE_URL": url}
-        environment |= {"SERVICE": service, "FEATURE": contender.feature or ""}
-        process = self._processes.start_program(name, sys.executable, "-m", *command, environment=environment)
+        environment |= {"SERVICE": service, "FEATURE": contender.feature or "", "RELEASE": release}
+        if program is Program.EARLIER:
+            environment["PYTHONPATH"] = str(self._against)
+        process = self._processes.start_program(name, sys.executable, "-P", "-m", *command, environment=environment)
         try:
             yield _Running(process=process, database=name, port=port)
         finally:

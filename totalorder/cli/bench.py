@@ -284,8 +284,8 @@ def _replicas(
         typer.Option(
             "--only",
             metavar="PART",
-            help="Run only this part: backlog, bulk, hot, http, latency, digests, timers, outputs, compare, memory or "
-            "quix. Repeatable. The part memory runs only if you name it.",
+            help="Run only this part: backlog, bulk, hot, http, deploy, latency, digests, timers, outputs, compare, "
+            "memory, quix or against. Repeatable. The part memory runs only if you name it.",
         ),
     ] = None,
     trials: Annotated[
@@ -295,8 +295,11 @@ def _replicas(
         Path | None,
         typer.Option("--beside", metavar="PYTHON", help="A Python that has Quix Streams, for the part quix."),
     ] = None,
+    against: Annotated[
+        Path | None, typer.Option("--against", metavar="DIR", help="Compare with the release that is installed in DIR.")
+    ] = None,
 ) -> None:
-    flags = {"only": only, "trials": trials}
+    flags = {"only": only, "trials": trials, "against": against}
     _measure("replicas", Path(), quick=quick, smoke=smoke, as_json=as_json, beside=beside, flags=flags)
 
 
