@@ -22,17 +22,28 @@ class Checker:
         """The positions of events whose sums a worker had not published when it was interrupted."""
         self._failed_alone = set()
         self._committed_at = {}
+        self._recorded_at = {}
+        self._interrupted_at = 0.0
         self._down_at = {}
         self._behind_at = {}
         self._differing_since = {}
 
     def note_interrupted(self, worker):
         self._lost |= worker.unpublished
-        self._down_at[worker.replica] = self._simulation.now
+        self._down_at[worker.replica] = self._interrupted_at = self._simulation.now
 
     def note_published(self, worker, status):
+        simulation = self._simulation
         keys = [] if status.run is None else np.frombuffer(status.run.keys, "<u8").tolist()
-        worker.unpublished = {each for each in worker.unpublished if self._simulation.events[each].key not in keys}
+        positions = {index for index, event in enumerate(simulation.events) if event.key in keys}
+        worker.unpublished -= positions
+        for place in itertools.product(range(len(simulation.logs)), positions):
+            delay_s = 0.0 if place[0] == worker.replica.site else simulation.mirror_s
+            self._recorded_at[place] = min(self._recorded_at.get(place, math.inf), simulation.now + delay_s)
+
+    def last_recorded(self, site, positions):
+        now = self._simulation.now
+        return max((each for each in positions if self._recorded_at.get((site, each), math.inf) <= now), default=-1)
 
     def note_commit(self, worker, position):
         """A difference needs a wrong result, or else an interruption at this very event."""
@@ -42,11 +53,19 @@ class Checker:
             self.note_interrupted(worker)
         for index in range(position, len(replica.results)):
             self._check_outcome(worker, index)
+            self._check_one_release(index)
 
         for other in self._simulation.replicas:
             if (index := replica.first_difference(other)) is not None and not self._may_differ:
                 assert index in self._lost | self._failed_alone, f"{replica.name} commits a difference at {index}"
                 self._may_differ = True
+
+    def _check_one_release(self, index):
+        """This also notices two leading releases whose results happen to be equal."""
+        if not self._may_differ and not self._failed_alone and index not in self._lost:
+            results = [each.results[index] for each in self._simulation.replicas if index < len(each.results)]
+            releases = {each.release.checksum for each in results if not each.is_confirmed}
+            assert len(releases) <= 1, f"two releases have committed event {index} without a comparison"
 
     def _check_outcome(self, worker, index):
         """An event fails with a local cause only if no other replica with this code could have objected."""
@@ -87,9 +106,10 @@ class Checker:
         if simulation.now > event.at_s + 1:
             self._behind_at[replica] = simulation.now
         if self._faults <= {"deploy", BUG, VIOLATION, *_INTERRUPTIONS}:
-            limit_s = 10.0 if self._faults & _INTERRUPTIONS else 2.0 if len(simulation.logs) == 1 else 5.0
+            limit_s = 9.0 if self._faults & _INTERRUPTIONS else 2.0 if len(simulation.logs) == 1 else 5.0
             limit_s += 3.0 if event.kind in (BUG, VIOLATION) else 0.0
-            began = max(event.at_s, self._down_at.get(replica, 0.0), self._committed_at.get(replica, 0.0))
+            moved_at = max(self._down_at.get(replica, 0.0), self._committed_at.get(replica, 0.0))
+            began = max(event.at_s, moved_at, self._interrupted_at)
             assert simulation.now < began + limit_s, f"{replica.name} stalls at {len(replica.results)}"
 
     def differences(self):

@@ -28,6 +28,8 @@ class Result(NamedTuple):
     sum: int
     outcome: str
     release: Release
+    is_confirmed: bool = False
+    """Whether the history had a sum to compare before the commit."""
 
 
 @dataclass(eq=False)

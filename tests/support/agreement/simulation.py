@@ -23,6 +23,7 @@ class Simulation:
         self.faults = [each for each in _HARMLESS if draw.random() < share] + draw.choice(_HARMFUL) or ["deploy"]
         self.batch_size = draw.choice([2, 100, 100])
         self.max_events = draw.choice([40, agreement.MAX_EVENTS, agreement.MAX_EVENTS])
+        self.slow_share = draw.choice([0.0, 0.2]) if self.batch_size > 2 else 0.0
         self.logs = [[] for _ in range(draw.choice([1, 1, 2, 3]))]
         self.mirror_s = draw.uniform(0.02, 0.4) if len(self.logs) > 1 else 0.0
         self.replicas = [Replica(name, draw.randrange(len(self.logs))) for name in "abcde"[: draw.randint(1, 5)]]
@@ -145,18 +146,19 @@ class Simulation:
             self._interrupt(worker, kind)
 
     def _deploy(self, kind):
-        """Replace the workers, one replica after another. A later deploy, which may be a rollback, ends this one."""
+        """Replace the workers of one replica, or of each in turn. A later deploy or rollback ends this one."""
         draw, last = self.random, self.releases[-1]
         number = len(self.releases)
         release = Release(last.checksum if kind == "missed" else f"r{number}", last.rules + number * (kind != "deploy"))
         self.releases.append(draw.choice(self.releases) if draw.random() < 0.3 else release)
-        for replica in draw.sample(self.live, len(self.live)):
+        for replica in draw.sample(self.live, draw.choice([1, len(self.live), len(self.live)])):
             if len(self.releases) > number + 1 or self.now > FAULTS_S:
                 return
             for worker in replica.workers:
                 self._later(draw.uniform(0, 1.5), setattr, worker, "is_stopping", True)
+            start_s = draw.uniform(0, draw.choice([1, 1, 6]))
             for _ in range(draw.choice([1, 1, 2])):
-                self._later(draw.uniform(0, 1), self._start, replica, self.releases[-1])
+                self._later(start_s, self._start, replica, self.releases[-1])
             yield draw.uniform(0.2, 3)
 
     def _start(self, replica, release):
@@ -164,12 +166,12 @@ class Simulation:
             replica.workers.append(Worker(self, replica, release))
 
     def _interrupt(self, worker, kind):
-        wait_s = self.random.uniform(0.1, 8)
+        wait_s = self.random.uniform(0.1, self.random.choice([4, 14]))
         self.checker.note_interrupted(worker)
         if kind == "outage":
             worker.offline_until = self.now + wait_s
         elif kind == "pause":
-            worker.paused_until = self.now + wait_s
+            worker.paused_until = max(worker.paused_until, self.now + wait_s)
             self._later(self.random.uniform(1, 4), self._fence, worker)
         else:
             self.kill(worker)

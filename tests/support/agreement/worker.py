@@ -196,7 +196,7 @@ class Worker:
         if (count := (yield from self._await(admitted))) is None:
             raise self._unconfirmed()
         verdicts = agreement.verdicts()
-        yield self.random.uniform(0.001, 0.05)
+        yield self._work_s()
         results = self._compute(position, events[:count], verdicts, refusal)
         run = self._run_of(position, results, self.release.checksum)
 
@@ -208,12 +208,13 @@ class Worker:
         if (yield from self._await(allowed)) is None:
             raise self._unconfirmed()
         self.unpublished.update(range(position, position + count))
-        yield self.random.uniform(0.001, 0.05)
+        last = self.simulation.checker.last_recorded(self.replica.site, range(position, position + count))
+        yield self._work_s()
         if self.replica.active is not self or len(self.replica.results) != position:
             agreement.note_rollback()
             return False
 
-        self.replica.results += results
+        self.replica.results += [each._replace(is_confirmed=at <= last) for at, each in enumerate(results, position)]
         self.simulation.checker.note_commit(self, position)
         self.simulation.after_commit(self)
         yield 0.001
@@ -221,6 +222,9 @@ class Worker:
         agreement.note_commit(run)
         self._is_woken |= agreement.is_urgent
         return True
+
+    def _work_s(self):
+        return self.random.uniform(0.001, 0.5 if self.random.random() < self.simulation.slow_share else 0.05)
 
     def _unconfirmed(self):
         is_leading = self.agreement.leadership.lead.release in ("", self.release.checksum)

@@ -5,19 +5,18 @@ import os
 import pytest
 from agreement.simulation import Simulation
 
-_SEEDS_PER_TEST = 20
-_LAST_SEED = int(os.environ.get("AGREEMENT_SEEDS", "4000"))
+_RARE = [133, 249, 453, 580, 609]
+"""Each kills a mutant that the first seeds do not."""
+_END = int(os.environ.get("AGREEMENT_SEEDS", "4000"))
 
 
 @pytest.mark.parametrize(
-    "first",
-    [
-        pytest.param(first, marks=() if first < 100 else pytest.mark.long)
-        for first in range(0, _LAST_SEED, _SEEDS_PER_TEST)
-    ],
+    "seeds",
+    [range(90), _RARE, *(pytest.param(range(at, at + 100), marks=pytest.mark.long) for at in range(90, _END, 100))],
+    ids=lambda seeds: f"from {seeds[0]}",
 )
-def test_replicas_agree_or_stop_and_one_goes_on(first):
-    for seed in range(first, first + _SEEDS_PER_TEST):
+def test_replicas_agree_or_stop_and_one_goes_on(seeds):
+    for seed in seeds:
         simulation = Simulation(seed)
         try:
             simulation.run()
