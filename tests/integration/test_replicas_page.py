@@ -159,12 +159,11 @@ def deposit_one_by_default(payment: dict, state):
     return deposit({"amount": 1} | payment, state)
 
 
-def deposit_with_a_fee(payment: dict, state) -> None:
+def deposit_with_a_fee(payment: dict, state) -> int:
     fee = 1 if state.rules >= 2 else 0
-    for name, amount in ((payment["to"], payment["amount"] - fee), ("fees", fee)):
-        if amount:
-            account = state.get(Account, name) or state.add(Account(name, 0))
-            account.balance += amount
+    if fee:
+        deposit({"to": "fees", "amount": fee}, state)
+    return deposit(payment | {"amount": payment["amount"] - fee}, state)
 
 
 def test_all_replicas_change_a_rule_at_the_same_event(operator, databases):
