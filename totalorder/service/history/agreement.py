@@ -481,6 +481,7 @@ class Agreement:
         self._unpublished_disputes.clear()
         self._published = facts
         self._published_at = now_s
+        self.leadership.note_sent(now_s)
 
         turn = self._turn
         is_ending = is_last and not self._unpublished

@@ -41,6 +41,8 @@ class Leadership:
 
         self._known_at: float | None = None
         self._confirmed_at = 0.0
+        self._sent_at = math.inf
+        """Since when the worker has waited for a record of its own to come back."""
         self._claim = Lead()
         self._has_led = False
         self._waiting: tuple[int, float] | None = None
@@ -63,8 +65,13 @@ class Leadership:
             self.lead = lead
             self._known_at = now_s
 
+    def note_sent(self, now_s: float) -> None:
+        """Note that this worker publishes a record. If it cannot, its lease ends, so that unseen results stay few."""
+        self._sent_at = min(self._sent_at, now_s)
+
     def confirm(self, lead: Lead | None, now_s: float) -> None:
         """Note the Lead of this worker's own record, or None for a record of the replica's other workers."""
+        self._sent_at = math.inf
         if lead != self.confirmed:
             self.confirmed = lead
             self._confirmed_at = now_s
@@ -77,7 +84,8 @@ class Leadership:
     def may_commit(self, others: Iterable[Status], now_s: float) -> bool:
         """Return whether no other release can be committing now."""
         self._settle(now_s)
-        if self.lead.release != self._release or self.confirmed != self.lead or now_s - self.read_at > LEASE_S:
+        has_lease = now_s - min(self.read_at, self._sent_at) <= LEASE_S
+        if self.lead.release != self._release or self.confirmed != self.lead or not has_lease:
             return False
         is_recent = now_s - self._confirmed_at < ROUND_TRIP_S
         return not any(self._may_still_commit(other) or (is_recent and other.site is not None) for other in others)

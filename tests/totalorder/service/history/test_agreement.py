@@ -4,7 +4,7 @@ import numpy as np
 
 from totalorder.service.history import agreement
 from totalorder.service.history.agreement import Agreement
-from totalorder.service.history.leadership import TAKEOVER_S
+from totalorder.service.history.leadership import LEASE_S, TAKEOVER_S
 from totalorder.service.history.records import Lead, Origin, Seal, Topics, View
 from totalorder.service.history.sums import Run
 
@@ -65,6 +65,21 @@ def test_a_replica_with_other_starting_rows_cannot_stop_the_first_by_an_earlier_
 
     assert first.loss is None
     assert second.loss == standby.loss == ("its starting rows", ("a",))
+
+
+def test_a_leader_commits_only_while_it_reads_and_writes_the_history():
+    worker = started("a")
+    worker.note_caught_up()
+    worker.note(worker.next_status(0.0), 0, 0.0)
+    worker.leadership.read_at = 0.0
+    assert [worker.admit([1], now_s) for now_s in (LEASE_S, 2 * LEASE_S)] == [1, 0]
+
+    worker.leadership.read_at = 2 * LEASE_S
+    worker.note_commit(run_of(1))
+    status = worker.next_status(0.0)
+    assert worker.admit([2], 2 * LEASE_S) == 0
+    worker.note(status, 1, 2 * LEASE_S)
+    assert worker.admit([2], 2 * LEASE_S) == 1
 
 
 def test_an_old_release_stands_in_for_a_silent_new_one():
