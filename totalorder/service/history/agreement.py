@@ -113,7 +113,7 @@ class Agreement:
         """The replicas that a doubt has waited for without success, and that have not caught up since."""
 
         self._unpublished: deque[Run] = deque(maxlen=_MAX_UNPUBLISHED_RUNS)
-        self._unpublished_disputes: set[int] = set()
+        self._unpublished_disputes = set(self._disputes.by_event)  # the view may have votes that were never published
         self._published: dict[str, Any] = {}
         self._published_at = -math.inf
         self.losers: dict[str, Loss] = {}

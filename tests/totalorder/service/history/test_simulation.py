@@ -5,7 +5,7 @@ import os
 import pytest
 from agreement.simulation import Simulation
 
-_RARE = [133, 249, 453, 580, 609]
+_RARE = [133, 249, 453, 580, 609, 1215]
 """Each kills a mutant that the first seeds do not."""
 _END = int(os.environ.get("AGREEMENT_SEEDS", "4000"))
 
