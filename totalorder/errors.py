@@ -147,7 +147,10 @@ class BatchesMissing(EventsLost):
 
 
 class HandlerFailed(Error):
-    """The handler passed to `run` failed, so the event is not acknowledged. `__cause__` holds its exception."""
+    """A handler has raised an error.
+
+    With `run`, the event is not acknowledged, and `__cause__` is that error. A Service's request has no effect.
+    """
 
 
 class StoreUnavailable(Error):

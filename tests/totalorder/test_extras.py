@@ -53,6 +53,11 @@ COMMANDS = [
     ("", "subscriptions reset nobody --to earliest {kafka}", "Unknown subscription"),
     ("sqlalchemy", "service compare nobody --topic extras-own {kafka}", "Unknown topic"),
     ("sqlalchemy", "service switch nobody --to 2 --topic extras-own {kafka}", "Unknown topic"),
+    ("sqlalchemy", "service fail nobody --timeout 1 {kafka}", "Unknown service"),
+    ("sqlalchemy", "service trust nobody --replica nobody.eu --timeout 1 {kafka}", "Unknown service"),
+    ("sqlalchemy", "service kept nobody --database sqlite:///none.db", "names no existing file"),
+    ("sqlalchemy", "service retry nobody 1 {kafka}", "Invalid id"),
+    ("sqlalchemy", "service drop nobody 1 {kafka}", "Invalid id"),
     ("sqlalchemy", "service resume-outputs nobody --after 0 {kafka}", "continue after number 0"),
     (
         "sqlalchemy",

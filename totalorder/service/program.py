@@ -8,9 +8,10 @@ from totalorder.service.handlers import Handler
 from totalorder.service.own_tables import OwnTables
 from totalorder.service.prefetch import Prefetcher
 from totalorder.service.settings import Settings
+from totalorder.service.worker.chore import NeedsRelease
 
 
-class RulesUnknown(Error):
+class RulesUnknown(NeedsRelease):
     """The replicas have switched to rules that this code lacks."""
 
 

@@ -291,7 +291,7 @@ def test_a_test_gets_a_handlers_error_at_once(is_request, url):
 
 def test_a_topic_joins_before_the_domain_is_idle_unless_it_has_events(domain, url):
     def with_topic(topic):
-        service = service_of(domain, url, code_version=topic)
+        service = service_of(domain, url, code_version=topic, export=None)
         service.on(topic)(deposit)
         return service
 

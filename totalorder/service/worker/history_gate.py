@@ -113,6 +113,8 @@ class HistoryGate:
                     raise MustWait(error.what, remedy=error.remedy)
                 if time.monotonic() > deadline or self._is_stopped():
                     break
+                if self._agreement.skipped is not None:
+                    self._history.read_skipped()
                 self._history.publish()
                 self._history.changed.wait(_CHECK_S)
         return decision
@@ -146,10 +148,7 @@ class HistoryGate:
         is_handled = topic in self._handlers or topic not in self.topics.handled
 
         def admitted() -> int | None:
-            count = agreement.admit(listed, time.monotonic(), is_handled=is_handled)
-            if not count and agreement.skipped is not None:
-                self._history.read_skipped()
-            return count or None
+            return agreement.admit(listed, time.monotonic(), is_handled=is_handled) or None
 
         if (count := self._await(admitted)) is None:
             raise self._unconfirmed()

@@ -310,7 +310,7 @@ class Worker:
                 turn.forwarder.waiting(),
                 cancelled_when(self._stopping.is_set),
                 receiving_service_records(),
-                joining_at_stored_position(() if "export" in options else joining, verify),
+                joining_at_stored_position(joining if options.get("export") is None else (), verify),
             ):
                 return Subscriber(**options)
         except OtherTopics as error:

@@ -54,6 +54,7 @@ class TopicChanger(Chore):
         with self._history.changed:
             agreement = self._history.agreement
             current = agreement.topics
+            known = list(agreement.statuses.values())
             epoch = agreement.leadership.lead.epoch
             is_newest = agreement.leadership.is_newest and agreement.loss is None
             needed = {topic for each in agreement.others() if not each.is_stopped for topic in each.handles}
@@ -73,6 +74,7 @@ class TopicChanger(Chore):
                 return _CHECK_S
             self._note_failure(Error("Its message has not arrived", remedy=own_topic.unread(topic)))
 
+        check_no_earlier_events(self._program, current, known, self._clients)  # catching up may have taken long
         value = own_topic.encode(settings.name, own_topic.TOPICS, **wanted.model_dump())
         self._publisher.publish_message(topic, settings.name, value, lambda: not self._closed.is_set())
         self._sent = wanted
