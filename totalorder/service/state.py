@@ -254,6 +254,7 @@ class State:
             self._savepoint = self._savepoint or workspace.savepoint()
             workspace.apply(changes)
             for rows, key, before, after in changes:
+                workspace.is_stale |= rows.rules.has_effects
                 self._written.setdefault((rows, key), before)
                 opened = self._open[rows, key]
                 opened[1] = after
@@ -299,6 +300,8 @@ class State:
                 savepoint.commit()
         if changes:
             self._workspace.apply(changes)
+        if savepoint is not None:
+            self._workspace.is_stale = False
 
         for row, _ in self._open.values():
             if isinstance(row, Plain):

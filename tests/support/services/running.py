@@ -1,5 +1,6 @@
 """Runs services in a MemoryDomain."""
 
+import json
 import threading
 from contextlib import contextmanager, suppress
 
@@ -8,6 +9,7 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, MappedAsDataclass, declarati
 from waiting import BOUND_S
 
 import totalorder as to
+from services.databases import sql
 from totalorder.testing.kafka import SimCrash
 
 
@@ -58,6 +60,16 @@ def running(service):
 def suppress_crash(run):
     with suppress(SimCrash):
         run()
+
+
+def outcomes(domain, url, handler, payloads, **options):
+    """Return each event's result, or the kind and the reason of its rejection."""
+    for number, payload in enumerate(payloads):
+        domain.publish("events", payload, headers={"totalorder.request": f"3600:{number:04}"})
+    domain.run_until_idle(service_of(domain, url, handler, **options).run)
+    found = sql(url, "SELECT rejection, result FROM totalorder_ledger_requests ORDER BY id")
+    decoded = [(kind, json.loads(bytes(result))) for kind, result in found]
+    return [f"{kind}: {result}" if kind else result for kind, result in decoded]
 
 
 def is_held(caplog, why):

@@ -12,7 +12,7 @@ import msgspec
 import pytest
 import sqlalchemy as sa
 from services.databases import ALL, on, sql
-from services.running import Account, deposit, model_with, running, service_of
+from services.running import Account, deposit, model_with, outcomes, running, service_of
 from sqlalchemy.orm import DeclarativeBase, Mapped, MappedAsDataclass, Session, mapped_column, relationship, validates
 from waiting import wait_until
 
@@ -20,16 +20,6 @@ import totalorder as to
 from totalorder.testing import make_event, make_state
 
 LIMITS = pytest.mark.parametrize("batch_size", [1, 100])
-
-
-def outcomes(domain, url, handler, payloads, **options):
-    """Return each event's result, or the kind and the reason of its rejection."""
-    for number, payload in enumerate(payloads):
-        domain.publish("events", payload, headers={"totalorder.request": f"3600:{number:04}"})
-    domain.run_until_idle(service_of(domain, url, handler, **options).run)
-    found = sql(url, "SELECT rejection, result FROM totalorder_ledger_requests ORDER BY id")
-    decoded = [(kind, json.loads(bytes(result))) for kind, result in found]
-    return [f"{kind}: {result}" if kind else result for kind, result in decoded]
 
 
 def held_by(domain, url, handler, caplog, **options):

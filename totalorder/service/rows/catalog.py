@@ -26,7 +26,10 @@ _MIGRATE = "Apply the migration. This replica waits until then"
 _POSTGRESQL_FACTS = """
 SELECT
     EXISTS (SELECT FROM pg_trigger WHERE tgrelid = c.oid AND NOT tgisinternal) OR c.relhasrules
-        OR EXISTS (SELECT FROM pg_constraint WHERE confrelid = c.oid AND concat(confdeltype, confupdtype) ~ '[cnd]'),
+        OR EXISTS (SELECT FROM pg_constraint WHERE confrelid = c.oid AND concat(confdeltype, confupdtype) ~ '[cnd]')
+        OR EXISTS (SELECT FROM pg_attribute WHERE attrelid = c.oid AND NOT attisdropped AND (
+            atttypid IN ('timestamp'::regtype, 'timestamptz'::regtype) AND atttypmod BETWEEN 0 AND 5
+            OR atttypid = 'float8'::regtype AND current_setting('extra_float_digits')::int < 1)),
     EXISTS (SELECT FROM pg_trigger WHERE tgrelid = c.oid AND tginitdeferred),
     EXISTS (SELECT FROM pg_constraint WHERE conrelid = c.oid AND contype = 'x') OR c.relrowsecurity OR c.relkind <> 'r',
     EXISTS (SELECT FROM pg_constraint WHERE confrelid = c.oid)
@@ -39,7 +42,8 @@ _SQLITE_FACTS = f"""
 SELECT
     EXISTS (SELECT 1 FROM sqlite_master WHERE type = 'trigger' AND tbl_name = :name COLLATE NOCASE)
         OR EXISTS (SELECT 1 {_SQLITE_REFERENCES}
-            AND (f.on_delete NOT IN ('NO ACTION', 'RESTRICT') OR f.on_update NOT IN ('NO ACTION', 'RESTRICT'))),
+            AND (f.on_delete NOT IN ('NO ACTION', 'RESTRICT') OR f.on_update NOT IN ('NO ACTION', 'RESTRICT')))
+        OR EXISTS (SELECT 1 FROM sqlite_master WHERE name = :name COLLATE NOCASE AND sql LIKE '%ON%CONFLICT%'),
     EXISTS (SELECT 1 FROM sqlite_master WHERE name = :name COLLATE NOCASE AND sql LIKE '%DEFERRED%')
         OR EXISTS (SELECT 1 {_SQLITE_REFERENCES} AND m.sql LIKE '%DEFERRED%'),
     EXISTS (SELECT 1 FROM sqlite_master WHERE tbl_name = :name COLLATE NOCASE
@@ -70,6 +74,12 @@ WHERE table_schema = COALESCE(:schema, DATABASE()) AND table_name = :name
 _FACTS = {"postgresql": _POSTGRESQL_FACTS, "sqlite": _SQLITE_FACTS, "mysql": _MYSQL_FACTS, "mariadb": _MYSQL_FACTS}
 """Whether a table has side effects, deferred checks, checks of unknown columns, and foreign keys that refer to it."""
 DIALECTS = tuple(_FACTS)
+_ANY_DEFERRED = {
+    "postgresql": "SELECT 1 FROM pg_trigger WHERE tginitdeferred LIMIT 1",
+    "sqlite": "SELECT 1 FROM sqlite_master WHERE sql LIKE '%DEFERRED%' LIMIT 1",
+}
+"""A side effect can reach any table."""
+_UNLOGGED = text("SELECT relpersistence <> 'p' FROM pg_class WHERE oid = to_regclass(:qualified)")
 
 
 class SchemaBehind(Error):
@@ -85,7 +95,7 @@ class Rules:
     checked_names: frozenset[str] = frozenset()
     """The attributes of which it must see each change."""
     has_effects: bool = False
-    """Whether a write may read or change other rows, through a trigger or a cascade."""
+    """Whether a write may read or change other rows, through a trigger or a cascade, or may be rounded."""
     is_deferred: bool = False
     """Whether a write may be checked only at the commit."""
 
@@ -114,13 +124,18 @@ def _rules(connection: Connection, inspector: Inspector, table: Table) -> Rules:
     has_effects, is_deferred, is_opaque, is_referenced = connection.execute(text(_FACTS[dialect]), names).one()
     foreign = {column for key in inspector.get_foreign_keys(name, schema) for column in key["constrained_columns"]}
     checked = foreign | _constrained_columns(inspector, table, found)
-    if has_effects or is_opaque:
+    if has_effects or is_opaque or any("computed" in found[column] for column in checked):
         checked = set(found)
+    if has_effects and dialect in _ANY_DEFERRED:
+        is_deferred = connection.scalar(text(_ANY_DEFERRED[dialect]))
 
     if dialect == "sqlite":
         _check_sqlite(connection, table, has_foreign_keys=bool(foreign or is_referenced))
     elif dialect != "postgresql":
         _check_mysql(table, connection.execute(text(_MYSQL_COLUMNS), names).all())
+    elif connection.scalar(_UNLOGGED, names):
+        remedy = f"Run ALTER TABLE {qualified} SET LOGGED"
+        raise SettingsError(f"The table {table.name} is unlogged, so a crash would empty it", remedy=remedy)
     return Rules(
         is_checked=bool(checked or is_referenced),
         checked_names=frozenset(field.name for field in table.fields if field.column.name in checked),

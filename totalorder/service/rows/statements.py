@@ -5,7 +5,7 @@ from functools import lru_cache
 from operator import itemgetter
 from typing import Any
 
-from sqlalchemy import ARRAY, ColumnElement, Connection, Text, and_, bindparam, cast, func, select, true, tuple_
+from sqlalchemy import ARRAY, ColumnElement, Connection, Text, and_, bindparam, cast, func, select, true, tuple_, types
 from sqlalchemy.dialects import postgresql
 from sqlalchemy.sql.expression import Executable, TableValuedAlias
 
@@ -16,6 +16,10 @@ _MAX_PARAMETERS = 10_000
 """For one IN clause. SQLite allows 32,766."""
 _ARRAYS_FROM = 4
 """From this many rows on, PostgreSQL gets one array per column instead of one statement per row."""
+_ONE_BY_ONE = {"insertmanyvalues_page_size": 1}
+"""With psycopg2, SQLAlchemy would join inserts into one statement, at whose end the foreign keys are checked."""
+_WIDEST: dict[str, types.TypeEngine[Any]] = {"text": Text(), "integer": types.BigInteger(), "numeric": types.Numeric()}
+"""A column may be wider than its model's, and a cast to the model's type would cut off the values that it has."""
 
 
 def load(connection: Connection, table: Table, keys: Sequence[Any]) -> list[Stored]:
@@ -46,7 +50,8 @@ def write(
         connection.execute(statement, arrays)
     else:
         parameters = [(_parameter(field), field.name) for field in fields]
-        connection.execute(statement, [{parameter: row[name] for parameter, name in parameters} for row in rows])
+        values = [{parameter: row[name] for parameter, name in parameters} for row in rows]
+        connection.execute(statement, values, execution_options=_ONE_BY_ONE if in_order else None)
 
 
 @lru_cache(_MAX_STATEMENTS)
@@ -110,8 +115,12 @@ def _parameter(field: Field) -> str:
 
 
 def _unnested(fields: Sequence[Field]) -> TableValuedAlias:
-    arrays = [cast(bindparam(_parameter(field), type_=Text), ARRAY(field.column.type)) for field in fields]
+    arrays = [cast(bindparam(_parameter(field), type_=Text), ARRAY(_element_type(field))) for field in fields]
     return func.unnest(*arrays).table_valued(*map(_parameter, fields)).render_derived("given")
+
+
+def _element_type(field: Field) -> types.TypeEngine[Any]:
+    return next((widest for kind, widest in _WIDEST.items() if field.codec.kind.startswith(kind)), field.column.type)
 
 
 def _array(field: Field, values: Sequence[Any]) -> str:
@@ -122,6 +131,8 @@ def _array(field: Field, values: Sequence[Any]) -> str:
     texts = values
     if field.codec.kind == "binary":
         texts = [value is not None and f"\\x{value.hex()}" for value in values]
+    elif not getattr(field.column.type, "native_uuid", True):
+        texts = [str(value).replace("-", "") for value in values]
     escaped = "\0".join(map(str, texts)).replace("\\", "\\\\").replace('"', '\\"')
     if None not in values:
         return '{"' + escaped.replace("\0", '","') + '"}'

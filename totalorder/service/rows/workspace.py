@@ -74,6 +74,8 @@ class Workspace:
         """Whether the transaction must end after the current event."""
         self.is_full = False
         """Whether a handler has needed a row beyond MAX_BYTES."""
+        self.is_stale = False
+        """Whether the database may have changed rows that the current handler holds."""
         self._bytes = 0
         self._steps: list[_Step] = []
         self._savepoints = 0
@@ -176,7 +178,7 @@ class Workspace:
             rows.merged.setdefault(key, before)
 
     def _apply_checked(self, changes: Sequence[Change]) -> None:
-        has_effects = any(rows.rules.has_effects for rows, *_ in changes)
+        has_effects = self.is_stale or any(rows.rules.has_effects for rows, *_ in changes)
         if has_effects:
             self.flush()
 
