@@ -144,7 +144,7 @@ def test_services_follow_one_order_through_a_restart_with_other_topics(shop):
         before |= shop.burst(topics)
         everything.receive(before)
 
-        with shop.service([orders, refunds]) as second:
+        with shop.service([orders, refunds], initial="now") as second:
             after |= shop.burst(topics)
             order = shop.stamped(topics)
             expected = [value for value in order if before.get(value) != refunds and after.get(value) != payments]

@@ -16,6 +16,7 @@ from totalorder.cli import app
 from totalorder.errors import Contradiction
 from totalorder.kafka.kafka_python import clients as kafka_clients
 from totalorder.monitoring.jobs import LineageMetrics
+from totalorder.service.history.agreement import Agreement
 from totalorder.sinks.runner import Lineage
 from totalorder.sinks.settings import LineageSettings
 
@@ -55,6 +56,19 @@ def command(capsys, *words):
     return ended.value.code, capsys.readouterr().out
 
 
+@pytest.fixture
+def separate_histories(monkeypatch):
+    """Each replica reads only its own records, as in a federation without exports. None then stops by itself."""
+    note = Agreement.note
+
+    def note_own(agreement, entry, *arguments):
+        if entry.replica == agreement._replica:
+            note(agreement, entry, *arguments)
+
+    monkeypatch.setattr(Agreement, "note", note_own)
+
+
+@pytest.mark.usefixtures("separate_histories")
 def test_a_handler_that_reads_the_clock_is_found_at_its_event(broker, new_topic, unique_name, spark, tmp_path, capsys):
     topic = new_topic("deposits")
     where = {"domain": unique_name("differ"), "bootstrap_servers": broker.bootstrap_servers}

@@ -63,6 +63,7 @@ SCHEMA = f"""
 CREATE TYPE mood AS ENUM ('happy', 'so so');
 CREATE DOMAIN positive AS int CHECK (VALUE > 0);
 CREATE TABLE typed (id int PRIMARY KEY, {", ".join(f"{name} {kind}" for name, (kind, *_) in COLUMNS.items())});
+ALTER TABLE typed ADD CHECK (array_ndims("prices") = 1);
 CREATE TABLE large (id int PRIMARY KEY, n int, {", ".join(f"{name} {kind}" for name, (kind, _) in LARGE.items())});
 ALTER TABLE large {", ".join(f"ALTER {name} SET STORAGE EXTERNAL" for name in LARGE)};
 """

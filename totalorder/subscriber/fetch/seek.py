@@ -157,6 +157,8 @@ class StartLocator:
         recent = transport.offsets_at(unstamped, oldest_ms) if unstamped and oldest_ms is not None else {}
         names.update(at.topic for at in unstamped if recent.get(at) != begins[at])
 
+        # The domain may have begun after those records, and an upgrade also deletes stamps, after copying them.
+        names -= {name for name, (_, n) in self.first_stamps().items() if n == 1} if names else set()
         listed = few([*map(repr, sorted(names))], _MAX_NAMED)
         return f"Stamps have expired: Kafka still has older records of {listed}, which have no order" if names else ""
 
