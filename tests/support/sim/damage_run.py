@@ -62,7 +62,7 @@ class Consumer:
             return
 
         if self.kind == "store":
-            settings["positions"] = SqlitePositions(self.path)
+            settings |= {"positions": SqlitePositions(self.path), "initial": "now"}
         self.stream = domain.subscriber(self.topics, self.name, live_transport=domain.transport(), **settings)
         self.start = None
 
