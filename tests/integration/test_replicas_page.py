@@ -17,7 +17,7 @@ from harness.thread_sequencer import ThreadSequencer
 from kafka import TopicPartition
 from services.databases import Databases, sql
 from services.replicas import Replicas, under_load
-from services.running import Account, deposit
+from services.running import deposit
 from waiting import BOUND_S, wait_until
 
 import totalorder as to

@@ -29,10 +29,10 @@ def deposit(payment: dict, state) -> int:
     return account.balance
 
 
-def service_of(domain, url, handler=deposit, *, topic="events", models=Base, rejects=(), **options):
+def service_of(domain, url, handler=deposit, *, name="ledger", topic="events", models=Base, rejects=(), **options):
     """Return a service with one handler."""
     options = {"domain": domain.domain, "bootstrap_servers": domain.bootstrap_servers, "create_tables": True} | options
-    service = to.Service("ledger", models=models, database=url, **options)
+    service = to.Service(name, models=models, database=url, **options)
     service.on(topic, rejects=rejects)(handler)
     return service
 

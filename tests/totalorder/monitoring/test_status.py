@@ -210,7 +210,7 @@ def test_a_live_subscription_is_measured_against_the_slice_log(job, observer, tm
         return [each.lag_events for each in status.subscriptions] == [7, 0, 0]
 
     orders, payments = job.event_topics
-    store = {"positions": SqlitePositions(tmp_path / "app.db")} if has_store else {}
+    store = {"positions": SqlitePositions(tmp_path / "app.db", adopt=True)} if has_store else {}
     with ExitStack() as stack:
         connection = stack.enter_context(closing(sqlite3.connect(tmp_path / "app.db")))
         dead, busy, quiet = (

@@ -141,16 +141,16 @@ def test_the_parts_of_a_tick_do_not_change_its_results(domain, url, databases, r
 
 @on("postgresql")
 def test_a_plain_url_costs_the_same_behind_pgbouncer(domain, url, databases, caplog):
-    def costs(url, replica):
-        service = service_of(domain, url, deposit, replica=replica, topic=replica)
+    def costs(url, name):
+        service = service_of(domain, url, deposit, name=name, topic=name)
         counts = Counter()
         sa.event.listen(service.engine, "connect", lambda *_: counts.update(["connections"]))
         sa.event.listen(service.engine, "handle_error", lambda _: counts.update(["errors"]))
 
-        async def client(name):
+        async def client(owner):
             for balance in range(1, 16):
-                assert await service.submit(replica, {"to": name, "amount": 1}) == balance
-                assert await service.get(Account, name) == Account(name, balance)
+                assert await service.submit(name, {"to": owner, "amount": 1}) == balance
+                assert await service.get(Account, owner) == Account(owner, balance)
 
         async def main():
             async with service.lifespan():

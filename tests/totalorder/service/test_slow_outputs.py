@@ -11,6 +11,7 @@ from managed.gateway import Gateway
 from services.running import service_of
 from waiting import wait_until
 
+from totalorder.service.settings import Place
 from totalorder.service.worker.output_pace import Pace
 from totalorder.service.worker.outputs import OutputPublisher
 
@@ -75,10 +76,10 @@ def test_three_replicas_publish_each_output_once(
         link = stack.enter_context(closing(SlowGateway(broker.bootstrap_servers, bytes_per_s)))
         settings = type(services[0]._settings)
         progress_topic = unique_name("outbox")
-        monkeypatch.setattr(settings, "output_brokers", lambda _: (link.bootstrap_servers, {}))
+        monkeypatch.setattr(settings, "output_place", lambda _: Place("shop", link.bootstrap_servers, {}))
         monkeypatch.setattr(settings, "progress_topic", lambda _: progress_topic)
 
-        publishers = [OutputPublisher(service._settings, service._database) for service in services]
+        publishers = [OutputPublisher(service._settings, service._database, lambda: False) for service in services]
         for publisher in publishers:
             stack.callback(publisher.close)
             publisher.note_outputs(count, 1)

@@ -377,11 +377,12 @@ def test_a_new_replica_gets_the_whole_history_or_refuses_or_warns(shop, kafka_ad
         take(second, 1)
 
     store = to.SqlitePositions(tmp_path / "db")
-    with pytest.raises(to.EventsLost, match=r"History is incomplete.* at site 'us'"):
-        shop.subscriber("third", initial="complete", positions=store)
+    for initial in ("complete", "earliest"):
+        with pytest.raises(to.EventsLost, match=r"History is incomplete.* at site 'us'"):
+            shop.subscriber("third", initial=initial, positions=store)
     shop.subscriber("one-site", shop.names[:1], initial="complete").close()
 
     assert "may differ" not in caplog.text
-    with shop.subscriber("third", initial="earliest", positions=store) as third:
+    with shop.subscriber("third", initial="earliest", on_lost="skip", positions=store) as third:
         assert values(take(third, 2)) == [1, 4]
     assert "may differ" in caplog.text

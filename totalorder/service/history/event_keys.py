@@ -32,9 +32,13 @@ class EventKeys:
         if not (parts := columns_of(events)):
             return np.array([self._of_event(each) for each in events if isinstance(each, Event)], np.uint64)
 
-        sources = [source for part in parts for source in part.each_source()]
-        bases = {source: self._base((source.topic, source.topic_id, source.partition)) for source in set(sources)}
-        return np.array(list(map(bases.__getitem__, sources)), np.uint64) + events.offset.astype(np.uint64)
+        bases = []
+        for part in parts:
+            used, places = np.unique(part.source, return_inverse=True)
+            sources = map(part.sources.__getitem__, used.tolist())
+            own = [self._base((source.topic, source.topic_id, source.partition)) for source in sources]
+            bases.append(np.array(own, np.uint64)[places])
+        return np.concatenate(bases) + events.offset.astype(np.uint64)
 
     def _of_event(self, event: Event) -> int:
         headers = event.headers

@@ -280,7 +280,7 @@ def test_forty_requests_can_each_take_a_connection_and_call_sync(pending):
             requests = asyncio.gather(*(request(subscriber) for _ in range(40)))
             requests.add_done_callback(lambda _: subscriber.stop())
             await async_wait_until(lambda: engine.pool.checkedout() == 15, "the requests hold the pool")
-            await subscriber.run(insert_offset, concurrency=8)
+            await subscriber.run(insert_offset, concurrency=8, keys=lambda event: [event.key])
         await engine.dispose()
         return await requests
 
@@ -454,7 +454,7 @@ def test_a_standby_names_the_session_that_blocks_it_and_keeps_trying(pending, ad
 
     async def take_over():
         async with to.AsyncSubscriber(**settings | {"topics": iter(settings["topics"])}, standby=True) as subscriber:
-            running = asyncio.create_task(subscriber.run(insert_offset, concurrency=2))
+            running = asyncio.create_task(subscriber.run(insert_offset, concurrency=2, keys=lambda event: [event.key]))
             await subscriber.sync(BOUND_S)
             subscriber.stop()
             await running
