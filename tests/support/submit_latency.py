@@ -29,4 +29,4 @@ if __name__ == "__main__":
         times_ms = submit_times_ms(wait_for_peer=wait_for_peer)
         spread = f"{min(times_ms):.0f} to {max(times_ms):.0f}"
         round_trips = median(times_ms) / (2 * DELAY_MS)
-        print(f"{wait_for_peer=}: {median(times_ms):.0f} ms ({spread}), {round_trips:.2f} round trips", flush=True)
+        print(f"{wait_for_peer=}: {median(times_ms):.0f} ms ({spread}), {round_trips:.2f} round trips")  # noqa: T201
