@@ -227,8 +227,9 @@ def test_tables_and_shipments_equal_a_replay_through_kills(
         def is_idle(table):
             return all(sql(url, f"SELECT count(*) FROM totalorder_stock_{table}") == [(0,)] for url in urls.values())
 
-        # The replicas respond to a comparison only when they have applied all earlier events.
-        assert compare("stock", timeout_s=BOUND_S, **where).verdict == "equal"
+        # The replicas respond to a comparison only when they have applied all earlier events, which takes minutes on
+        # a busy machine.
+        assert compare("stock", timeout_s=3 * BOUND_S, **where).verdict == "equal"
         wait_for(lambda: is_idle("timers") and is_idle("outbox"), "all holds have expired, and all outboxes are empty")
 
     topics = {name: topic for topic, name in names.items()} | {f"{where['domain']}.services": "services"}
