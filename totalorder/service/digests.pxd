@@ -5,8 +5,10 @@ from libc.stdint cimport int64_t as i64
 
 cdef i64 _MASK, _SHORT, _MAX_DEPTH, _INSERTED, _DELETED, _NULL, _REJECTED
 
+cpdef i64 of_result(result) except -1
+
 @cython.locals(total=i64)
-cpdef i64 of_event(list changes, result) except -1
+cpdef i64 of_changes(list changes) except -1
 
 @cython.locals(total=i64, fields=dict)
 cdef i64 _of_result(result, i64 depth) except -1

@@ -18,9 +18,14 @@ _FIELD_LISTINGS = ("__dataclass_fields__", "__struct_fields__", "model_fields")
 _INSERTED, _DELETED, _NULL, _REJECTED = 1, 2, 3, 4
 
 
-def of_event(changes: list[Any], result: object) -> int:
-    """Return the digest of an event that is applied. `changes` are those of a Workspace."""
-    total = _of_result(result, _MAX_DEPTH)
+def of_result(result: object) -> int:
+    """Return the digest of a handler's result. That of its event also has `of_changes`."""
+    return _of_result(result, _MAX_DEPTH)
+
+
+def of_changes(changes: list[Any]) -> int:
+    """Return the digest of the changes of a Workspace."""
+    total = 0
     for rows, _, before, after in changes:
         total += _of_change(rows.table.seeds, before, after)
     return total & _MASK

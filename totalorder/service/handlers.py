@@ -1,17 +1,21 @@
 """A service's handler, with the conversions of its payload and its result."""
 
+import dataclasses
 import inspect
 import struct
 import sys
 import typing
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import suppress
+from functools import reduce
+from operator import or_
 from pathlib import Path
-from types import AsyncGeneratorType, CoroutineType, GeneratorType
-from typing import Any
+from types import AsyncGeneratorType, CoroutineType, GeneratorType, UnionType
+from typing import Annotated, Any, Literal
 from zlib import crc32
 
-from pydantic import PydanticUserError, TypeAdapter, ValidationError
+from pydantic import Discriminator, PydanticUserError, TypeAdapter, ValidationError
+from sqlalchemy.orm import Session
 
 from totalorder.errors import Error, EventRejected, SettingsError
 from totalorder.service import schemas
@@ -36,6 +40,11 @@ _PARSER_ERROR_NAMES = frozenset((
 class Handler:
     """See `Service.on`.
 
+    Attributes:
+        call: Takes a payload and a State, and calls the function.
+        session_class: The class of the Session that the function takes, if it takes one.
+        by_type: If the topic has a handler for each type of event, those handlers.
+
     Raises:
         SettingsError: The function or one of its annotations is unsuitable.
     """
@@ -51,12 +60,16 @@ class Handler:
         self.function = function
         self.rejects: tuple[type[Exception], ...] = (EventRejected, *rejects)
         self.deserializer = deserializer
-        self._name = getattr(function, "__name__", repr(function))
+        self.name = getattr(function, "__name__", repr(function))
 
-        payload_type, result_type = self._annotations()
+        payload_type, second_type, result_type = self._annotations()
+        self._payload_type = payload_type
+        self.session_class = next((each for each in _classes_in(second_type) if issubclass(each, Session)), None)
+        self.call: Callable[[Any, Any], Any] = function if self.session_class is None else self._call_with_session
+        self.by_type: dict[type, Handler] = {}
         if is_timer and payload_type is bytes:
             remedy = "Annotate it with the key's type, such as str. For bytes, set the timer with their hex()"
-            raise SettingsError(f"The handler {self._name} would get the JSON of its key as bytes", remedy=remedy)
+            raise SettingsError(f"The handler {self.name} would get the JSON of its key as bytes", remedy=remedy)
 
         self._takes_tombstones = not is_timer and payload_type == bytes | None
         self._is_raw = deserializer is None and (payload_type is bytes or self._takes_tombstones)
@@ -66,21 +79,47 @@ class Handler:
         """From a record's value to its payload, if there is no deserializer. `malformed` judges its errors."""
         self._parse_result = self._parser(result_type, is_result=not is_timer)
 
-    def _annotations(self) -> tuple[Any, Any]:
+    def _call_with_session(self, payload: object, state: Any) -> Any:
+        return state._with_session(self.function, payload)
+
+    @property
+    def members(self) -> Collection["Handler"]:
+        """The handlers of the application that this one stands for."""
+        return set(self.by_type.values()) or [self]
+
+    def joined_by(self, other: "Handler") -> "Handler | None":
+        """Return a handler that chooses by the payload's type, or None if no tag tells the types apart."""
+        members = [*self.members, other]
+        by_type = {kind: each for each in members for kind in _alternatives(each._payload_type)}
+        is_distinct = len(by_type) == sum(len(_alternatives(each._payload_type)) for each in members)
+        union = _tagged_union(list(by_type)) if is_distinct and all(each._is_json for each in members) else None
+        if union is None:
+            return None
+
+        def choose(_payload: Any, _state: Any) -> None:
+            raise AssertionError("the batch calls a member")
+
+        choose.__name__ = " or ".join(sorted(each.name for each in members))
+        choose.__annotations__["_payload"] = union
+        joined = Handler(choose)
+        joined.by_type = by_type
+        return joined
+
+    def _annotations(self) -> tuple[Any, Any, Any]:
         function = self.function
         innermost = inspect.unwrap(function, stop=_is_async)
         if _is_async(innermost) or inspect.isgeneratorfunction(function):
-            raise SettingsError(f"The handler {self._name} is not a plain function", remedy=_PLAIN_FUNCTION)
+            raise SettingsError(f"The handler {self.name} is not a plain function", remedy=_PLAIN_FUNCTION)
         try:
-            payload = next(iter(inspect.signature(function).bind(None, None).arguments))
+            payload, second, *_ = *inspect.signature(function).bind(None, None).arguments, ""
             hints = typing.get_type_hints(function, include_extras=True) if inspect.isroutine(function) else {}
         except TypeError:
             remedy = "Define handler(payload, state)"
-            raise SettingsError(f"The handler {self._name} does not take two arguments", remedy=remedy) from None
+            raise SettingsError(f"The handler {self.name} does not take two arguments", remedy=remedy) from None
         except NameError as error:
             remedy = "Define the type before the handler, at the top level of its module"
-            raise SettingsError(f"The handler {self._name} has an unknown type: {error}", remedy=remedy) from None
-        return hints.get(payload, Any), hints.get("return", Any)
+            raise SettingsError(f"The handler {self.name} has an unknown type: {error}", remedy=remedy) from None
+        return hints.get(payload, Any), hints.get(second), hints.get("return", Any)
 
     def _parser(self, kind: Any, *, is_result: bool = False) -> Callable[[bytes], Any]:
         try:
@@ -90,7 +129,7 @@ class Handler:
             adapter: TypeAdapter[Any] = TypeAdapter(kind)
         except (PydanticUserError, TypeError):
             raise SettingsError(
-                f"The handler {self._name} has a type that cannot be read from JSON: {kind!r}",
+                f"The handler {self.name} has a type that cannot be read from JSON: {kind!r}",
                 remedy="Use a pydantic model, a dataclass, a msgspec.Struct or a built-in type. In a union, each "
                 "Struct needs a tag",
             ) from None
@@ -98,7 +137,7 @@ class Handler:
         if not is_result:
             return adapter.validator.validate_json
         if schemas.masks_secret(adapter):
-            refusal = secret_in(f"The result of the handler {self._name}")
+            refusal = secret_in(f"The result of the handler {self.name}")
             raise SettingsError(refusal.what, remedy=refusal.remedy)
         return schemas.reader_of_own_json(adapter)
 
@@ -119,7 +158,7 @@ class Handler:
             return self.parse(b"null")
         if not self._takes_tombstones:
             raise ValueChanged(
-                f"The handler {self._name} takes bytes, but the record is a tombstone, which has no value",
+                f"The handler {self.name} takes bytes, but the record is a tombstone, which has no value",
                 remedy="Annotate its payload with `bytes | None`",
             )
         return None
@@ -148,7 +187,7 @@ class Handler:
             return
         if isinstance(result, CoroutineType):
             result.close()
-        raise Error(f"The handler {self._name} has not run, because it is not a plain function", remedy=_PLAIN_FUNCTION)
+        raise Error(f"The handler {self.name} has not run, because it is not a plain function", remedy=_PLAIN_FUNCTION)
 
     # --- values for this handler --------------------------------------------------------------------------------------
 
@@ -188,20 +227,23 @@ class Handler:
         else:
             Reading(self.classes, is_exact=is_exact).check(payload, read, noun)
 
-    def result_from(self, encoded: bytes, request_id: str) -> Any:
-        """Return a result for a caller. Raises Error."""
+    def result_from(self, encoded: bytes, request_id: str, value: bytes | None) -> Any:
+        """Return a result for the caller who has published this value. Raises Error."""
+        if self.by_type:
+            return self.by_type[type(self.parse(value or b"null"))].result_from(encoded, request_id, value)
         try:
             return self._parse_result(encoded)
         except Exception as error:
             raise Error(
                 f"The request {request_id!r} has taken effect, but its result does not match the return annotation of "
-                f"the handler {self._name}",
+                f"the handler {self.name}",
                 remedy="Correct the annotation. Service.result() returns the result as plain JSON values",
             ) from error
 
 
 def source_version(handlers: Collection[Handler], models: Iterable[type]) -> str:
     """Return a checksum of the files that define the handlers, their payloads' classes and the models."""
+    handlers = [own for each in handlers for own in each.members]
     classes = [*models, *(each for handler in handlers for each in handler.classes)]
     own = [each for each in classes if each.__module__.partition(".")[0] not in _LIBRARIES]
     sources = set()
@@ -237,6 +279,30 @@ def _classes_in(kind: Any, aliases: tuple[object, ...] = ()) -> Iterator[type]:
             yield from _classes_in(kind.__value__, (*aliases, kind))
     for argument in typing.get_args(kind):
         yield from _classes_in(argument, aliases)
+
+
+def _alternatives(kind: Any) -> tuple[Any, ...]:
+    return typing.get_args(kind) if typing.get_origin(kind) in (typing.Union, UnionType) else (kind,)
+
+
+def _tagged_union(kinds: list[Any]) -> Any:
+    """Return the union of tagged Structs, or of models that share a Literal field with different values."""
+    if not all(isinstance(kind, type) for kind in kinds):
+        return None
+    if all(map(is_struct, kinds)):
+        return reduce(or_, kinds)
+
+    hints = [typing.get_type_hints(kind) if dataclasses.is_dataclass(kind) else _model_hints(kind) for kind in kinds]
+    for name in hints[0]:
+        if all(typing.get_origin(each.get(name)) is Literal for each in hints):
+            tags = [tag for each in hints for tag in typing.get_args(each[name])]
+            if len(set(tags)) == len(tags):
+                return Annotated[reduce(or_, kinds), Discriminator(name)]
+    return None
+
+
+def _model_hints(kind: type) -> dict[str, Any]:
+    return {name: field.annotation for name, field in getattr(kind, "model_fields", {}).items()}
 
 
 def _is_bad_avro(error: Exception) -> bool:

@@ -27,6 +27,11 @@ def failed() -> EventRejected:
     return EventRejected("The handler has raised an error, which the service's log has", kind=FAILED)
 
 
+def no_handler() -> EventRejected:
+    """Return the outcome of an event whose topic is still in force."""
+    return EventRejected("The code has no handler for this topic", kind=NO_HANDLER)
+
+
 def verdict_of(event_id: int, kind: str) -> int:
     """Return how the history records such a rejection. Later code repeats it, although it would accept the event."""
     return KINDS.index(kind) << _ID_BITS | event_id

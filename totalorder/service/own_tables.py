@@ -1,10 +1,13 @@
 """The tables that a service keeps beside the application's (docs/reference/formats.md)."""
 
+from collections.abc import Iterable
 from typing import Any
 
 from sqlalchemy import BigInteger, Column, Connection, Index, LargeBinary, String, inspect
 from sqlalchemy.orm import declarative_base
 
+from totalorder.service.rows import statements
+from totalorder.service.rows.plain import plain_class
 from totalorder.service.rows.tables import Table
 from totalorder.service.rows.workspace import Workspace
 
@@ -15,6 +18,7 @@ _MAX_CHUNK_BYTES = (1 << 24) - 1
 
 CLOCK = "request_clock_ms"
 LAST_ID = "last_id"
+UUID_POOL = "uuid_pool"
 DIGEST = "digest"
 TICKS_ONLY = "expiry_by_ticks_only"
 RULES = "rules"
@@ -47,9 +51,10 @@ class OwnTables:
         all: Those that this service uses.
         compared: Those of them that are equal on all replicas, except for UNCOMPARED_COUNTERS and UNCOMPARED_COLUMNS.
         counter_names: The counters that this service uses.
+        numbered: Those of them that number a column of the application, with its table and field.
     """
 
-    def __init__(self, service: str, dialect: str, *, has_outbox: bool = False) -> None:
+    def __init__(self, service: str, dialect: str, *, has_outbox: bool = False, models: Iterable[Table] = ()) -> None:
         base = declarative_base()
         prefix = f"totalorder_{service.replace('-', '_')}"
 
@@ -106,9 +111,11 @@ class OwnTables:
             value=Column(LargeBinary(_MAX_CHUNK_BYTES), nullable=False),
         )
 
+        self.counters.row_class = plain_class(inspect(self.counters.model), list(self.counters.by_name))
+        self.numbered = {table.counter_of(field): (table, field) for table in models for field in table.numbered}
         self.compared = [self.requests, self.counters, self.timers]
         self.all = [*self.compared, self.kept, self.history, *([self.outbox] if has_outbox else [])]
-        self.counter_names = [CLOCK, LAST_ID, RULES, LAST_TIMER, *UNCOMPARED_COUNTERS]
+        self.counter_names = [CLOCK, LAST_ID, UUID_POOL, RULES, LAST_TIMER, *UNCOMPARED_COUNTERS, *self.numbered]
         if has_outbox:
             self.counter_names += [LAST_OUTPUT, FIRST_OUTPUT_MS, OUTPUT_CHECKSUM]
 
@@ -127,11 +134,12 @@ class OwnTables:
 
 
 class Counters:
-    """The counters of one transaction, which one statement loads. A handler's State changes LAST_ID, as a row."""
+    """The counters of one transaction, which one statement loads. A State changes its own as rows."""
 
     def __init__(self, workspace: Workspace, own: OwnTables) -> None:
         self._workspace = workspace
-        self._rows = workspace.by_model[own.counters.model]
+        self._rows = workspace.by_table[own.counters]
+        self._numbered = own.numbered
         workspace.load(self._rows, own.counter_names)
         self._stored = {name: row["value"] if (row := self._rows.known[name]) else 0 for name in own.counter_names}
         self.values: dict[str, int] = self._stored.copy()
@@ -139,6 +147,11 @@ class Counters:
     def put(self) -> None:
         """Give the changed values to the workspace, which writes them."""
         changed = {name: value for name, value in self.values.items() if value != self._stored[name]}
-        self._workspace.load(self._rows, changed)  # a trigger may have made it forget them
+        self._workspace.load(self._rows, [*changed, *self._numbered])  # an undo may have made it forget them
         for name, value in changed.items():
             self._workspace.put(self._rows, name, {"name": name, "value": value})
+
+        for name, (table, field) in self._numbered.items():
+            row = self._rows.known.get(name)
+            if row is not None and row["value"] != self._stored[name]:
+                statements.follow_counter(self._workspace.connection, table, field, row["value"])

@@ -3,10 +3,14 @@
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
+from sqlalchemy import Dialect
+
 from totalorder.errors import Error
+from totalorder.service.batches.prefetch import Prefetcher
 from totalorder.service.handlers import Handler
 from totalorder.service.own_tables import OwnTables
-from totalorder.service.prefetch import Prefetcher
+from totalorder.service.rows.models import Models
+from totalorder.service.rows.queries import dialect_for_handlers
 from totalorder.service.settings import Settings
 from totalorder.service.worker.chore import NeedsRelease
 
@@ -17,13 +21,33 @@ class RulesUnknown(NeedsRelease):
 
 @dataclass(frozen=True, kw_only=True)
 class Program:
-    """The parts of a service that its batches share."""
+    """The parts of a service that its batches share.
+
+    Attributes:
+        on_session: The handlers that need a Session.
+        with_savepoints: Those of them that have had to undo a write.
+    """
 
     settings: Settings
     handlers: Mapping[str, Handler]
     timers: Mapping[str, Handler]
     own: OwnTables
+    models: Models
     prefetcher: Prefetcher = field(default_factory=Prefetcher)
+    on_session: set[Handler] = field(default_factory=set)
+    with_savepoints: set[Handler] = field(default_factory=set)
+    _dialects: dict[bool, Dialect] = field(default_factory=dict)
+
+    def __post_init__(self) -> None:
+        self.models.review()
+        handlers = [own for each in (*self.handlers.values(), *self.timers.values()) for own in each.members]
+        self.on_session.update(each for each in handlers if each.session_class or self.models.why_session)
+
+    def dialect_of(self, connected: Dialect, *, is_old: bool) -> Dialect:
+        """Return the dialect for the handlers' statements."""
+        if is_old not in self._dialects:
+            self._dialects[is_old] = dialect_for_handlers(connected, self.models.tables, is_old=is_old)
+        return self._dialects[is_old]
 
     def lack_of_rules(self, wanted: int) -> RulesUnknown | None:
         """Return the error that holds the replica if this code lacks these rules."""

@@ -15,6 +15,7 @@ give the same rows, so two rules remain:
 import hashlib
 import json
 import re
+import secrets
 from collections.abc import Sequence
 from typing import NamedTuple
 
@@ -33,6 +34,8 @@ HEADER = "totalorder.request"
 VALUE_HEADER = "totalorder.value_digest"
 RELEASE_HEADER = "totalorder.release"
 """The sender's release, while it is being deployed. Older code must not take its payloads for malformed."""
+RANDOM_HEADER = "totalorder.random"
+"""Random bytes from the sender, which make the UUIDs of its event impossible to guess."""
 MAX_KEEP_S = 10 * 365 * 86_400
 _HEADER_FORM = re.compile(rf"([1-9][0-9]{{0,8}}):([^\0]{{1,{MAX_ID_CHARS}}})", re.DOTALL)
 _VALUE_FORM = re.compile(rb"[0-9a-f]{32}")
@@ -63,7 +66,8 @@ class Request(NamedTuple):
             remedy = f"Use a text of 1 to {MAX_ID_CHARS} printable characters"
             raise SettingsError(f"Invalid request id: {self.id!r:.250}", remedy=remedy)
         assert self.value_digest is not None, "submit has computed it"
-        return [(HEADER, text.encode()), (VALUE_HEADER, self.value_digest.encode())]
+        random = secrets.token_hex(16).encode()
+        return [(HEADER, text.encode()), (VALUE_HEADER, self.value_digest.encode()), (RANDOM_HEADER, random)]
 
 
 def request_in(headers: Headers) -> Request | EventRejected | None:
@@ -121,7 +125,7 @@ class RequestLog:
     def __init__(self, workspace: Workspace, own: OwnTables, counters: Counters, ids: Sequence[str]) -> None:
         """`ids` are those of the batch's requests."""
         self._workspace = workspace
-        self._requests = workspace.by_model[own.requests.model]
+        self._requests = workspace.by_table[own.requests]
         self._counters = counters.values
         workspace.load(self._requests, ids)
 
@@ -146,7 +150,7 @@ class RequestLog:
         return row if row is not None and row["expires_ms"] > expired_ms else None
 
     def _row_of(self, request: Request) -> Stored | None:
-        if request.id not in self._requests.known:  # a trigger has made the workspace forget it
+        if request.id not in self._requests.known:  # an undo has made the workspace forget it
             self._workspace.load(self._requests, [request.id])
         return self._requests.known[request.id]
 

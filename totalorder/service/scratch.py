@@ -1,41 +1,103 @@
-"""A State without a database, for `totalorder.testing.make_state`. Only a query uses one: SQLite, in memory."""
+"""A State for `totalorder.testing.make_state`: a Session on SQLite in memory, which serves several events."""
 
 import json
 import warnings
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
 from datetime import datetime, timedelta
-from itertools import count
-from typing import Any, NoReturn
+from typing import Any, NoReturn, TypeVar
 
-from sqlalchemy import Select, create_engine
-from sqlalchemy.exc import SAWarning
+from sqlalchemy import StaticPool, create_engine, inspect
+from sqlalchemy.exc import CompileError, SAWarning
+from sqlalchemy.orm import Session
 
 from totalorder.kafka.topic_names import check_topic_name
+from totalorder.service.handlers import Handler
 from totalorder.service.outbox import Output, outputs_in, records_of
-from totalorder.service.rows.catalog import Rules
-from totalorder.service.rows.queries import Query
-from totalorder.service.rows.tables import Stored, Table
-from totalorder.service.rows.workspace import Rows, Workspace
-from totalorder.service.state import EPOCH, Run, State
+from totalorder.service.own_tables import OwnTables
+from totalorder.service.rows.catalog import Constraints
+from totalorder.service.rows.models import Model, Models
+from totalorder.service.rows.queries import dialect_for_handlers
+from totalorder.service.rows.violations import could_commit, is_violation, refused
+from totalorder.service.rows.workspace import Workspace
+from totalorder.service.run import Run
+from totalorder.service.sessions.connection import EventConnection
+from totalorder.service.sessions.state import SessionState
+from totalorder.service.state import EPOCH, Effect
 from totalorder.service.timers import check_timer_name, name_and_key
 from totalorder.subscriber.event import Event
 
-
-def scratch_state(rows: Sequence[object], event: Event, rules: int) -> "ScratchState":
-    """Return a state that has these rows."""
-    state = ScratchState(_ScratchWorkspace(), _SingleRun(event, rules))
-    for row in rows:
-        state.add(row)
-    return state
+T = TypeVar("T")
 
 
-class ScratchState(State):
+class ScratchState(SessionState):
     """A State that shows what its handlers have scheduled and published."""
+
+    def __init__(self, rows: Sequence[object], event: Event, rules: int, options: dict[str, Any]) -> None:
+        run = _ScratchRun(event, rules, options)
+        super().__init__(run, None, has_savepoints=True)
+        self._exits.close()  # only `apply` has the application's context
+        self._earlier: list[Effect] = []
+        for row in rows:
+            self.add(row)
+        self._session.flush()
+
+    @property
+    def session(self) -> Session:
+        """The Session that has the rows."""
+        return self._session
+
+    def apply(self, handler: Callable[[Any, Any], T], payload: object) -> T:
+        """Run a handler as one event, and return its result. If it raises, its changes are dropped.
+
+        Raises:
+            EventRejected: A value does not fit its column, or a constraint is violated.
+        """
+        self._commit()
+        own, plain = Handler(handler), self._session
+        if own.session_class is not None:
+            self._open_session(own.session_class)
+        self._start(own.session_class, has_savepoints=True)
+
+        try:
+            with ExitStack() as stack:
+                self._enter(stack)
+                result: T = own.call(payload, self)
+                self._commit()
+        except Exception as error:
+            self._drop()
+            if is_violation(error):
+                raise refused(error) from error
+            raise
+        finally:
+            self._session = plain
+            plain.expire_all()
+        return result
+
+    def _commit(self) -> None:
+        self._session.expire_on_commit = False  # a test reads the rows in a result
+        changes = self._changes()
+        if not could_commit(self._workspace.connection):
+            raise refused()
+        self._earlier += self._effects
+        self._finish(changes)
+
+    def _drop(self) -> None:
+        self._run.failure = None
+        self._session.rollback()
+        self._finish(None)
+
+    def _finish(self, changes: Any) -> None:
+        self._connection.end_event(is_kept=changes is not None)
+        super(SessionState, self)._end(changes)
+        self._held.clear()
+        self._written.clear()
+        self._start(None, has_savepoints=True)
 
     @property
     def timers(self) -> dict[tuple[str, Any], datetime]:
         """The time of each timer that is set, by its name and key. A key that is not a scalar is given as JSON."""
-        timers = [effect for effect in self._effects if isinstance(effect, tuple)]
+        timers = [effect for effect in (*self._earlier, *self._effects) if isinstance(effect, tuple)]
         latest = {timer.value_digest or timer: (timer, due) for timer, due in timers}
         times = dict(latest.values())
         return {_shown(timer): EPOCH + timedelta(milliseconds=due) for timer, due in times.items() if due is not None}
@@ -43,7 +105,7 @@ class ScratchState(State):
     @property
     def outputs(self) -> list[Output]:
         """The published events. Each has `topic`, `key`, `value` and `headers`, as Kafka would get them."""
-        encoded = [effect for effect in self._effects if isinstance(effect, bytes)]
+        encoded = [effect for effect in (*self._earlier, *self._effects) if isinstance(effect, bytes)]
         return list(map(Output._make, outputs_in(records_of(encoded, [self._run.time_ms()] * len(encoded)))))
 
 
@@ -53,38 +115,48 @@ def _shown(timer: str) -> tuple[str, Any]:
     return name, key.decode() if isinstance(parsed, list | dict) else parsed
 
 
-class _ScratchWorkspace(Workspace):
-    """It takes any model. Every row that exists has been added, so there is nothing to load."""
+class _AnyModels(Models):
+    """It takes each class that a test uses, with all others of its registry, and creates their tables."""
 
-    def __init__(self) -> None:
-        super().__init__(create_engine("sqlite://").connect(), {})
+    workspace: Workspace
 
-    def rows_of(self, model: Any) -> Rows:
-        self.tables[model] = table = Table(model)
-        self.by_model[model] = rows = Rows(table, Rules())
-        self.by_class[model] = self.by_class[table.row_class] = rows
-        return rows
+    def of(self, model: Any) -> Model:
+        if model not in self.by_class and (mapper := inspect(model, raiseerr=False)) is not None:
+            self.include(mapper.registry)
+            self.review()
+        self.create_tables()
+        return super().of(model)
 
-    def _select(self, table: Table, keys: Sequence[Any]) -> list[Stored]:  # noqa: ARG002
-        return []
-
-    def prepare(self, statement: object) -> Query:
-        described = statement.column_descriptions if isinstance(statement, Select) else []
-        models = [*self.tables, *(each["entity"] for each in described if isinstance(each.get("entity"), type))]
-        for model in {mapper.class_ for known in models for mapper in known.registry.mappers} - self.tables.keys():
-            self.rows_of(model)
-
-        with warnings.catch_warnings(action="ignore", category=SAWarning):
-            for table in self.tables.values():
-                table.sql.create(self.connection, checkfirst=True)
-        return super().prepare(statement)
+    def create_tables(self) -> None:
+        """A rollback may have dropped them."""
+        connection = self.workspace.connection
+        existing = set(connection.exec_driver_sql("SELECT name FROM sqlite_master").scalars())
+        for table in self.tables.values():
+            if table not in self.workspace.by_table:
+                self.workspace.include(table, Constraints(has_effects=True))
+            if table.sql.name not in existing:
+                with warnings.catch_warnings(action="ignore", category=SAWarning):
+                    table.sql.create(connection)
 
 
-class _SingleRun(Run):
-    def __init__(self, event: Event, rules: int) -> None:
+class _ScratchRun(Run):
+    def __init__(self, event: Event, rules: int, options: dict[str, Any]) -> None:
         self._event = event
         self._rules = rules
-        self._ids = count(1)
+        engine = create_engine("sqlite://", poolclass=StaticPool)
+        _allow_any_type(engine.dialect.type_compiler_instance)
+        shared = engine.connect()
+        shared.exec_driver_sql("PRAGMA foreign_keys = ON")
+        shared.exec_driver_sql("BEGIN")
+
+        counters = OwnTables("test", "sqlite").counters
+        counters.sql.create(shared)
+        models = _AnyModels(options.pop("models", []), "sqlite", **options)
+        models.workspace = Workspace(shared, {}, [counters])
+        models.review()
+        models.create_tables()
+        super().__init__(models.workspace, models, counters)
+        self._connection = EventConnection(self, dialect_for_handlers(engine.dialect, models.tables))
 
     def event(self) -> Event:
         return self._event
@@ -101,12 +173,22 @@ class _SingleRun(Run):
     def check_output(self, topic: str) -> None:
         check_topic_name(topic)
 
-    def next_id(self, state: State) -> int:  # noqa: ARG002
-        return next(self._ids)
-
-    def note_miss(self, rows: Rows, key: Any) -> None:
-        pass
+    def connection(self) -> EventConnection:
+        return self._connection
 
     def interrupt(self, error: Exception | None = None) -> NoReturn:
         assert error is not None, "only a dry run is interrupted without one"
-        raise error
+        raise refused(error) if is_violation(error) else error
+
+
+def _allow_any_type(compiler: Any) -> None:
+    """SQLite needs no type, so a column of PostgreSQL's own, such as JSONB, gets none."""
+    process = compiler.process
+
+    def lenient(*arguments: Any, **keywords: Any) -> str:
+        try:
+            return str(process(*arguments, **keywords))
+        except CompileError:
+            return "BLOB"
+
+    compiler.process = lenient

@@ -8,8 +8,8 @@ import signal
 import sys
 import threading
 import time
-from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import asynccontextmanager, nullcontext, suppress
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from contextlib import AbstractContextManager, asynccontextmanager, nullcontext, suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any, TypeVar
@@ -38,6 +38,7 @@ from totalorder.service.program import Program
 from totalorder.service.requests import Request, digest_of, outcome_of, value_digest_of
 from totalorder.service.rows.tables import Stored
 from totalorder.service.settings import Settings
+from totalorder.service.state import State
 from totalorder.service.timers import check_timer_name
 from totalorder.service.values import ValueChanged, to_json
 from totalorder.service.worker.callers import Caller
@@ -75,11 +76,16 @@ class Service:
 
     Args:
         name: The service's name: 1 to 24 characters from a-z 0-9 _ -.
-        models: The SQLAlchemy models that the handlers use: a declarative base, or a list. Only the service may write
-            to their tables.
+        models: The SQLAlchemy models that the handlers use: a declarative base, a registry, or a list of those, of
+            models and of Tables. Only the service may write to their tables.
         database: A SQLAlchemy URL or Engine of PostgreSQL, SQLite or MariaDB, with a blocking driver.
         replica: The name of this database, if the service has several. The subscriber id is then "NAME.REPLICA".
         create_tables: Whether a new replica creates the models' tables. Leave it off if you use migrations.
+        defaults: For each column whose default varies and is neither the time nor a UUID, a function that takes the
+            State and returns its value: `{User.token: lambda state: state.new_uuid().hex}`.
+        sessions: The application's `sessionmaker` or `scoped_session`, such as Flask-SQLAlchemy's `db.session`. The
+            handlers' sessions get its class, options and listeners, and a scoped one returns that of the event.
+        context: A function that returns a context manager in which each handler runs, such as `app.app_context`.
         own_topic: The topic through which a service of 0.11.0 has got its ticks. Remove it once all replicas are
             upgraded. With it, timers do not fire before an event that has missed their time.
         outputs: The topics to which the handlers publish.
@@ -99,7 +105,7 @@ class Service:
             of the files of the handlers, their payloads and the models.
 
     Raises:
-        SettingsError: An argument is invalid, or a model would let replicas differ. The message names the column.
+        SettingsError: An argument is invalid, or a model would let replicas differ. The message lists the columns.
     """
 
     def __init__(
@@ -110,6 +116,9 @@ class Service:
         database: str | URL | Engine,
         replica: str | None = None,
         create_tables: bool = False,
+        defaults: Mapping[Any, Callable[[State], Any]] | None = None,
+        sessions: Any = None,
+        context: Callable[[], AbstractContextManager[Any]] | None = None,
         own_topic: str | None = None,
         outputs: Sequence[str] = (),
         output_site: Site | None = None,
@@ -137,7 +146,15 @@ class Service:
             rules=rules,
             digests=digests,
         )
-        self._database = Database(database, self._settings, models, create_tables=create_tables)
+        self._database = Database(
+            database,
+            self._settings,
+            models,
+            create_tables=create_tables,
+            defaults=defaults,
+            sessions=sessions,
+            context=context,
+        )
         self._store = SqlAlchemyPositions(self._database.engine)
         self._handlers: dict[str, Handler] = {}
         self._timers: dict[str, Handler] = {}
@@ -162,7 +179,9 @@ class Service:
 
         The payload is read from JSON as the type of its annotation: a pydantic model, a dataclass, a `msgspec.Struct`
         or a built-in type. With `bytes`, it is the record's value, and `bytes | None` also takes a tombstone. The
-        result goes to the caller of `submit`.
+        result goes to the caller of `submit`. A second parameter that is annotated as a `Session` gets one.
+
+        A topic can have a handler for each type of event, if a `Literal` field or a Struct's tag tells them apart.
 
         A handler must depend only on its arguments, and do no I/O. It may be called several times for one event.
         An error that does not reject the event fails it if it is a request. At any other event, it holds the replica
@@ -175,7 +194,7 @@ class Service:
                 an EOFError from it rejects the event as malformed.
 
         Raises:
-            SettingsError: The topic has a handler, the function is unsuitable, or the service is running.
+            SettingsError: The type has a handler, the function is unsuitable, or the service is running.
         """
         if not isinstance(topic, str):
             raise SettingsError("on() needs a topic", remedy='Write @service.on("orders")')
@@ -214,10 +233,15 @@ class Service:
         assert isinstance(classes, tuple), "Retry has made it one"
 
         def register(function: F) -> F:
-            if name in handlers or self._is_running:
+            handler: Handler | None = Handler(function, classes, deserializer, is_timer=handlers is self._timers)
+            if name in handlers:
+                handler = None if handlers is self._timers or handler is None else handlers[name].joined_by(handler)
+            if handler is None or self._is_running:
                 remedy = f"Give each {noun} one handler, before the service starts"
+                if handlers is self._handlers:
+                    remedy += '. For one for each type, give the types a field such as `kind: Literal["paid"]`'
                 raise SettingsError(f"Cannot add a handler for the {noun} {name!r}", remedy=remedy)
-            handlers[name] = Handler(function, classes, deserializer, is_timer=handlers is self._timers)
+            handlers[name] = handler
             return function
 
         return register
@@ -235,13 +259,18 @@ class Service:
             raise SettingsError(f"{self!r} has no handlers", remedy="Import the module that defines them first")
         version = self._settings.options.get("code_version")
         if version is None:
-            models = [table.model for table in self._database.tables]
-            version = source_version([*self._handlers.values(), *self._timers.values()], models)
+            version = source_version([*self._handlers.values(), *self._timers.values()], self._database.models.by_class)
         settings = replace(self._settings, code_version=version)
         settings.for_subscriber(Topics(handled=tuple(self._handlers), own=settings.own_topic), self._store)
 
         own = self._database.own
-        program = Program(settings=settings, handlers=dict(self._handlers), timers=dict(self._timers), own=own)
+        program = Program(
+            settings=settings,
+            handlers=dict(self._handlers),
+            timers=dict(self._timers),
+            own=own,
+            models=self._database.models,
+        )
         self._worker = Worker(program, self._database, self._store)
         return self._worker
 
@@ -423,7 +452,9 @@ class Service:
         if row["digest"] != digest and row["value_digest"] is None and not isinstance(payload, bytes):
             with suppress(ValueError):
                 digest = digest_of(topic, to_json(payload))  # as 0.11.0 has written it
-        return handler.result_from(_encoded_result(outcome_of(row, digest, value_digest), request.id), request.id)
+        return handler.result_from(
+            _encoded_result(outcome_of(row, digest, value_digest), request.id), request.id, value
+        )
 
 
 def _encoded_result(outcome: bytes | EventRejected, request_id: str) -> bytes:

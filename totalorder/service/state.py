@@ -1,61 +1,72 @@
 """`State`: the tables as one event's handler sees them."""
 
-from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Mapping
 from datetime import UTC, datetime, timedelta
+from hashlib import blake2b
 from typing import Any, NoReturn, TypeVar
+from uuid import UUID
 
-from sqlalchemy import NestedTransaction, Select
+from sqlalchemy import NestedTransaction, Select, func, select
+from sqlalchemy.orm import Session
 
 from totalorder.errors import Error, EventRejected
-from totalorder.service.handlers import Handler
 from totalorder.service.outbox import encode_output
-from totalorder.service.rows import queries
-from totalorder.service.rows.plain import Plain, unavailable
-from totalorder.service.rows.tables import Stored, Table
-from totalorder.service.rows.workspace import Change, Rows, Workspace
+from totalorder.service.own_tables import LAST_ID, UUID_POOL
+from totalorder.service.requests import RANDOM_HEADER
+from totalorder.service.rows.tables import Field, Stored, Table
+from totalorder.service.rows.workspace import Change, Rows
+from totalorder.service.run import Run
 from totalorder.service.timers import TimerId, timer_id
 from totalorder.service.values import check_own_reading, checked_json
 from totalorder.subscriber.event import Event
 
 Row = TypeVar("Row")
-T = TypeVar("T")
+STATE = "totalorder.state"
+"""The key of the State in the `info` of a Session."""
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _MAX_TIME_MS = 253_370_764_799_999
 """The end of the year 9998. A producer can give a record any timestamp."""
 _UNKNOWN: Any = object()
+_MIXED_BYTES = 1_024
 _new = object.__new__
 Effect = bytes | tuple[TimerId, int | None]
 """An encoded output, or a timer's id and its time, which is None if the timer is cancelled."""
-
-
-class Interrupt(BaseException):
-    """Ends a handler's call early. `except Exception` does not catch it, and catching it anyway changes nothing."""
 
 
 class State:
     """The service's tables after all earlier events. A handler gets it as its second argument.
 
     Rows are instances of your models. Change one by assigning to its attributes. The changes take effect when the
-    handler returns, and are dropped if it raises. A row is valid only until then, and has no relationships. If the
-    changes violate a constraint, such as a foreign key, the event is rejected after the handler has returned.
+    handler returns, and are dropped if it raises. A row is valid only until then. If the changes violate a constraint,
+    such as a foreign key, the event is rejected.
 
-    For a test of a handler, `totalorder.testing.make_state` creates one without a database.
+    For a test of a handler, `totalorder.testing.make_state` creates one without a server.
     """
 
     __slots__ = ("_by_class", "_effects", "_open", "_run", "_savepoint", "_workspace", "_written")
 
-    def __init__(self, workspace: Workspace, run: "Run") -> None:
-        self._workspace = workspace
-        self._by_class = workspace.by_class
+    def __init__(self, run: Run) -> None:
         self._run = run
+        self._workspace = run.workspace
+        self._by_class = run.workspace.by_class
         self._open: dict[tuple[Rows, Any], list[Any]] = {}
-        """For each key that the handler has a row of: that row, or None after `delete`, and the workspace's version."""
+        """For each key that the handler has a plain row of: that row, or None after `delete`, and the stored one."""
         self._savepoint: NestedTransaction | None = None
         """Set if a query has needed this event's own changes to be written."""
-        self._written: dict[tuple[Rows, Any], Stored | None] = {}
-        """For each of those changes, the row before the event."""
+        self._written: dict[tuple[Rows, Any], Change] = {}
+        """The changes that are written, each from the row before the event."""
         self._effects: list[Effect] = []
+
+    @staticmethod
+    def of(session: Session) -> "State":
+        """Return the state of a handler that takes a Session, for its time, timers and outputs.
+
+        Raises:
+            Error: It is not the Session of an event.
+        """
+        if not isinstance(state := session.info.get(STATE), State):
+            raise Error("This Session belongs to no event", remedy="Pass the one that the handler has got")
+        return state
 
     @property
     def event(self) -> Event:
@@ -77,11 +88,22 @@ class State:
         return self._run.rules()
 
     def next_id(self) -> int:
-        """Return the service's next number, from 1. It is the same on every replica.
+        """Return the service's next number. It is the same on every replica.
 
-        It replaces a sequence, so declare an integer primary key with `autoincrement=False`.
+        The first is 1, or is above the integer keys of the rows with which the service has started.
         """
-        return self._run.next_id(self)
+        return self._advance(LAST_ID, lambda: self._run.first_id)
+
+    def new_uuid(self) -> UUID:
+        """Return a UUID that looks random, and is the same on every replica. Whoever can read the topics knows it."""
+        pool = self._counter(UUID_POOL, int)
+        event = self._run.event()
+        random = next((value for name, value in event.headers if name == RANDOM_HEADER), None)
+        parts = b"%d %d %b %b" % (pool.value, self._run.time_ms(), random or b"", (event.value or b"")[:_MIXED_BYTES])
+
+        digest = blake2b(parts, digest_size=24).digest()
+        pool.value = int.from_bytes(digest[16:], signed=True)
+        return UUID(bytes=digest[:16], version=4)
 
     def get(self, model: type[Row], key: object) -> Row | None:
         """Return the row with a primary key, or None.
@@ -93,7 +115,7 @@ class State:
         Raises:
             Error: The key has the wrong type.
         """
-        rows = self._by_class.get(model) or self._workspace.rows_of(model)
+        rows = self._by_class.get(model) or self._leave(model)
         table = rows.table
         if type(key) is not table.key_type and (key := table.key_from(key)) is None:
             return None
@@ -106,23 +128,24 @@ class State:
             return None
 
         row: Row = _new(table.row_class)
-        row.__dict__ = stored.copy()
-        if table.shows:
-            _show(table, stored, row)
+        row.__dict__ = table.shown(stored) if table.shows else stored.copy()
         self._open[rows, key] = [row, stored]
         return row
 
     def add(self, row: Row) -> Row:
-        """Add a new row, and return it.
+        """Add a new row, give it its key and its defaults, and return it.
 
         Raises:
             EventRejected: A row with its primary key exists, or the key is invalid.
         """
-        rows = self._by_class.get(type(row)) or self._workspace.rows_of(type(row))
-        table, values = rows.table, row.__dict__
-        for name, default in table.defaults:
-            if values.get(name) is None:
-                values[name] = default()
+        rows = self._by_class.get(type(row)) or self._leave(type(row))
+        table = rows.table
+        if type(row) is not table.row_class:
+            self._make_plain(table, row)
+
+        values = row.__dict__
+        if table.numbered or table.defaults:
+            self._complete(table, values)
         if type(key := values.get(table.key_name)) is not table.key_type:
             key = table.new_key(row)
 
@@ -135,14 +158,16 @@ class State:
         ):
             self._open[rows, key] = [row, None]
             return row
-        raise EventRejected(f"The table {table.name} already has a row with this key", kind="ConstraintViolated")
+        raise duplicate(table)
 
     def delete(self, row: object) -> None:
         """Delete a row that `get`, `add` or `query` has returned."""
-        rows = self._by_class.get(type(row)) or self._workspace.rows_of(type(row))
+        rows = self._by_class.get(type(row)) or self._leave(type(row))
+        if self._run.models.of(rows.table.model).deletes_related and not self._run.is_old():
+            self._run.need_session(f"it deletes a row of {rows.table.name}, which has relationships")
         opened = self._open.get((rows, rows.table.new_key(row)))
         if opened is None or (opened[0] is not row and opened[0] is not None):
-            raise Error("state.delete() needs a row of this event", remedy="Get it with state.get() or state.query()")
+            raise not_of_this_event()
         opened[0] = None
 
     def query(self, statement: Select[Any]) -> list[Any]:
@@ -151,20 +176,26 @@ class State:
         The primary key, or else the selected columns, are added to its ORDER BY. So the order is always the same.
 
         Args:
-            statement: It selects one model or any columns, and may have joins, subqueries and a limit. It reads only
-                the service's models, and calls only abs, coalesce, count, length, max, min, nullif and sum.
+            statement: It reads only the service's models. docs/reference/services.md lists what it may contain.
 
         Returns:
-            The model's rows, or a tuple for each record if it selects columns.
+            The rows if it selects one model, and otherwise a tuple for each record.
         """
         if self._run.is_dry:
             self._run.interrupt()
-        query = self._workspace.prepare(statement)
-        changes = self._changes()
-        found = self._guarded(lambda: self._query(query, changes))
-        if query.table is None:
-            return [tuple(map(queries.in_utc, record)) for record in found]
-        return [self.get(query.table.model, key) for key in found]
+        check_select(statement)
+        described = statement.column_descriptions
+        models = [each["expr"] for each in described if each["expr"] is each.get("entity")]
+        if models and (len(described) > 1 or not isinstance(models[0], type) or statement._with_options):
+            self._run.need_session("it selects an alias or a model beside something else, or has options")
+        rows = (self._by_class.get(models[0]) or self._leave(models[0])) if models else None
+
+        self._write_for_query()
+        if rows is None:
+            return list(map(tuple, self._run.connection().execute(statement)))
+        whole_rows = statement.with_only_columns(*rows.table.sql.columns, maintain_column_froms=True)
+        records = self._run.connection().execute(whole_rows.order_by(*(it.column for it in rows.table.key_fields)))
+        return [self.get(rows.table.model, key) for key in self._workspace.remember(rows, records.all())]
 
     # --- timers and outputs -------------------------------------------------------------------------------------------
 
@@ -229,39 +260,100 @@ class State:
                 reader.check_arrival(payload, value, "The output")
         self._effects.append(encode_output(topic, _as_bytes(key), value, _as_pairs(headers) if headers else ()))
 
-    # --- the workspace ------------------------------------------------------------------------------------------------
+    # --- counters -----------------------------------------------------------------------------------------------------
+
+    def _counter(self, name: str, find_first: Callable[[], int]) -> Any:
+        """Return a counter as a row, so that a rejection undoes its change."""
+        rows = self._workspace.by_table[self._run.counter_table]
+        if (counter := State.get(self, rows.table.model, name)) is None:
+            counter = _new(rows.table.row_class)
+            counter.__dict__ = {"name": name, "value": find_first()}
+            self._open[rows, name] = [counter, None]
+        return counter
+
+    def _advance(self, name: str, find_first: Callable[[], int]) -> int:
+        """Dry runs count on, so that they find the keys of the rows that the real run will add."""
+        counter = self._counter(name, find_first)
+        if self._run.is_dry:
+            self._run.dry_counts[name] += 1
+            return int(counter.value + self._run.dry_counts[name])
+        counter.value += 1
+        return int(counter.value)
+
+    def _number(self, table: Table, field: Field, given: Any) -> Any:
+        """Return the value of a column that a sequence would number. Later numbers are above a given one."""
+
+        def find_first() -> int:
+            if self._run.is_dry:
+                self._run.interrupt()
+            self._run.guarded(self._workspace.flush_models)
+            highest = self._run.guarded(lambda: self._workspace.connection.scalar(select(func.max(field.column))))
+            start = getattr(field.column.identity or field.column.default, "start", None) or 1
+            return max(int(highest or 0), start - 1)
+
+        if given is None:
+            return self._advance(table.counter_of(field), find_first)
+        counter = self._counter(table.counter_of(field), find_first)
+        counter.value = max(counter.value, table.stores[field.name](given))
+        return given
+
+    # --- plain rows ---------------------------------------------------------------------------------------------------
+
+    def _leave(self, model: Any) -> NoReturn:
+        self._run.need_session(f"{getattr(model, '__name__', '')} {self._run.models.of(model).why_not_plain}")
+
+    def _make_plain(self, table: Table, row: Any) -> None:
+        values = row.__dict__
+        if values["_sa_instance_state"].key is not None or not self._run.models.of(table.model).links.isdisjoint(
+            values
+        ):
+            self._run.need_session(f"it adds a row of {table.name} with a relationship")
+        del values["_sa_instance_state"]
+        if len(values) != len(table.fields) or values.keys() != table.stores.keys():
+            values.update(dict.fromkeys(table.stores.keys() - values.keys()))
+        row.__class__ = table.row_class
+
+    def _complete(self, table: Table, values: dict[str, Any]) -> None:
+        for field in table.fields:
+            if field in table.numbered:
+                values[field.name] = self._number(table, field, values[field.name])
+            elif values[field.name] is None and (make := table.defaults.get(field.name)) is not None:
+                values[field.name] = make(self)
+
+    def _stored(self, table: Table, key: Any) -> Stored | None:
+        rows = self._workspace.by_table[table]
+        return rows.known[key] if key in rows.known else self._load(rows, key)
 
     def _load(self, rows: Rows, key: Any, *, is_new: bool = False) -> Stored | None:
         """Return a row that is not known yet. A dry run ends instead, unless it has added that row."""
-        self._run.note_miss(rows, key)
+        self._run.misses.append((rows, key))
         if not self._run.is_dry:
-            self._guarded(lambda: self._workspace.load(rows, [key]))
+            self._run.guarded(lambda: self._workspace.load(rows, [key]))
             return rows.known[key]
         if not is_new:
             self._run.interrupt()
         return None
 
-    def _guarded(self, work: Callable[[], T]) -> T:
-        """Keep the database's errors from the handler. If it caught one, its result would depend on an outage."""
-        try:
-            return work()
-        except Exception as error:
-            self._run.interrupt(error)
+    def _write_for_query(self) -> None:
+        changes = [change for change in self._changes() if change[0].table is not self._run.counter_table]
+        if any(rows.constraints.has_effects for rows, *_ in changes):
+            self._run.need_session("it queries after a change that a trigger or a cascade may follow")
 
-    def _query(self, query: queries.Query, changes: list[Change]) -> Any:
-        workspace = self._workspace
-        if changes:
-            self._savepoint = self._savepoint or workspace.savepoint()
-            workspace.apply(changes)
-            for rows, key, before, after in changes:
-                workspace.is_stale |= rows.rules.has_effects
-                self._written.setdefault((rows, key), before)
-                opened = self._open[rows, key]
-                opened[1] = after
-                if after is not None:
-                    _refresh(rows.table, after, opened[0])
-        workspace.flush()
-        return workspace.query(query)
+        def write() -> None:
+            if changes:
+                self._savepoint = self._savepoint or self._workspace.savepoint()
+                self._workspace.apply(changes)
+            self._workspace.flush_models()
+
+        self._run.guarded(write)
+        for rows, key, before, after in changes:
+            self._note_written(rows, key, before, after)
+            opened = self._open[rows, key]
+            opened[1] = after
+            if after is not None:
+                opened[0].__dict__.update(rows.table.unshown(after))
+
+    # --- the end of an event ------------------------------------------------------------------------------------------
 
     def _changes(self) -> list[Change]:
         """Return what the handler has changed since the workspace's versions. Raises EventRejected."""
@@ -272,21 +364,25 @@ class State:
                 after = None
             elif before is not None:
                 after = table.changed(before, row.__dict__)
+                if table.updates and after is not before:
+                    due = [name for name in table.updates if after[name] == before[name]]
+                    after |= {name: table.stores[name](table.updates[name](self)) for name in due}
             elif (after := table.stored(row.__dict__)).get(table.key_name) != key and table.key_of(after) != key:
                 table.refuse_key()
 
             if after is not before:
-                if table.relationships and row is not None:
-                    _check_relationships(table, row)
                 changes.append((rows, key, before, after))
         return changes
 
+    def _note_written(self, rows: Rows, key: Any, before: Stored | None, after: Stored | None) -> None:
+        earlier = self._written.get((rows, key))
+        self._written[rows, key] = rows, key, before if earlier is None else earlier[2], after
+
     def _net(self, changes: list[Change]) -> list[Change]:
-        """Return what the whole event has changed, including what its queries have written."""
-        net = {place: (before, self._open[place][1]) for place, before in self._written.items()}
-        for rows, key, before, after in changes:
-            net[rows, key] = self._written.get((rows, key), before), after
-        return [(*place, *versions) for place, versions in net.items()]
+        """Return what the whole event has changed, including what is written already."""
+        for change in changes:
+            self._note_written(*change)
+        return list(self._written.values())
 
     def _end(self, changes: list[Change] | None) -> None:
         """Keep the event's changes, or drop them all if there are none to keep. Then the next event may start."""
@@ -300,53 +396,28 @@ class State:
                 savepoint.commit()
         if changes:
             self._workspace.apply(changes)
-        if savepoint is not None:
-            self._workspace.is_stale = False
 
         for row, _ in self._open.values():
-            if isinstance(row, Plain):
+            if row is not None:
                 row.__dict__.clear()
         self._open.clear()
         self._effects.clear()
 
 
-class Run(ABC):
-    """What a State needs of the loop that calls the handlers."""
+def check_select(statement: object) -> None:
+    """Raise Error unless this is the argument of `query`."""
+    if not isinstance(statement, Select):
+        raise Error(f"state.query() needs a SELECT, not {type(statement).__name__}", remedy="Pass sqlalchemy.select(…)")
 
-    is_dry = False
-    """Whether the call only serves to find the rows that the handler needs."""
 
-    @abstractmethod
-    def event(self) -> Event:
-        """Return the current event."""
+def duplicate(table: Table) -> EventRejected:
+    """Return the rejection of `add`."""
+    return EventRejected(f"The table {table.name} already has a row with this key", kind="ConstraintViolated")
 
-    @abstractmethod
-    def time_ms(self) -> int:
-        """Return its timestamp."""
 
-    @abstractmethod
-    def rules(self) -> int:
-        """See State."""
-
-    @abstractmethod
-    def check_timer(self, name: str, key: bytes) -> None:
-        """Raise an error unless a timer with this key could fire."""
-
-    @abstractmethod
-    def check_output(self, topic: str) -> Handler | None:
-        """Raise an error unless the service may publish to this topic. Returns its own handler of that topic."""
-
-    @abstractmethod
-    def next_id(self, state: State) -> int:
-        """See State."""
-
-    @abstractmethod
-    def note_miss(self, rows: Rows, key: Any) -> None:
-        """Note that the handler needs a row that is not loaded."""
-
-    @abstractmethod
-    def interrupt(self, error: Exception | None = None) -> NoReturn:
-        """End the call, because it is dry or because the database has failed."""
+def not_of_this_event() -> Error:
+    """Return the error of `delete`."""
+    return Error("state.delete() needs a row of this event", remedy="Get it with state.get() or state.query()")
 
 
 def _rounded_up_ms(duration: timedelta) -> int:
@@ -367,22 +438,3 @@ def _as_bytes(text: object) -> bytes | None:
 def _as_pairs(headers: Any) -> tuple[tuple[str, bytes | None], ...]:
     pairs = headers.items() if isinstance(headers, Mapping) else headers
     return tuple((name, _as_bytes(value)) for name, value in pairs)
-
-
-def _show(table: Table, stored: Stored, row: object) -> None:
-    for name, show in table.shows:
-        if stored[name] is not None:
-            row.__dict__[name] = show(stored[name])
-
-
-def _refresh(table: Table, stored: Stored, row: object) -> None:
-    """Give a row its stored values. A JSON value stays, because the handler may still change it through an alias."""
-    shown = {name for name, _ in table.shows}
-    row.__dict__.update({name: value for name, value in stored.items() if name not in shown})
-
-
-def _check_relationships(table: Table, row: object) -> None:
-    for name in table.relationships:
-        if row.__dict__.get(name):
-            what, remedy = unavailable(table.model, name)
-            raise Error(what, remedy=remedy)

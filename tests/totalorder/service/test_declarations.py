@@ -32,7 +32,7 @@ def missing(url, model):
     """Return what the table lacks, or None."""
     with connected(url) as connection:
         try:
-            catalog.read_rules(connection, [Table(model, connection.dialect.name)])
+            catalog.read_constraints(connection, [Table(model, connection.dialect.name)])
         except SchemaBehind as behind:
             assert "Apply the migration" in behind.remedy  # noqa: PT017
             return behind.what.removeprefix("The table things lacks ")

@@ -93,9 +93,7 @@ def define_model(name, fields):
 @pytest.mark.parametrize("define", [make_dataclass, msgspec.defstruct, define_model])
 def test_a_result_that_is_a_row_may_get_a_null_field(define):
     old, new = define("Row", ["id"]), define("Row", ["id", "note"])
-    first, second, third = (
-        digests.of_event([], [row]) for row in (old(id=1), new(id=1, note=None), new(id=1, note="a"))
-    )
+    first, second, third = (digests.of_result([row]) for row in (old(id=1), new(id=1, note=None), new(id=1, note="a")))
     assert first == second != third
 
 
@@ -103,7 +101,7 @@ def test_the_digests_of_the_first_release_stay(usual):
     """Never change these numbers: replicas of different releases are compared."""
     assert usual == [(2_801_925_804,)]
     results = [-1, 1 << 70, 0.5, True, "é" * 40, b"a", {"a": {"b": [1]}}]
-    assert sum(digests.of_event([], result) for result in results) == 17_171_108_373
+    assert sum(digests.of_result(result) for result in results) == 17_171_108_373
 
 
 def test_a_service_without_digests_keeps_no_sum(usual, url):
@@ -137,4 +135,5 @@ ROWS = st.none() | st.fixed_dictionaries({"id": VALUES, "a": VALUES, "b": VALUES
 def test_the_compiled_build_equals_its_source(uncompiled, versions, result):
     rows = SimpleNamespace(table=SimpleNamespace(seeds=[("id", 0xFFFF_FFFF, True), ("a", 0, False), ("b", 7, False)]))
     changes = [(rows, None, *pair) for pair in versions]
-    assert digests.of_event(changes, result) == uncompiled.of_event(changes, result)
+    assert digests.of_changes(changes) == uncompiled.of_changes(changes)
+    assert digests.of_result(result) == uncompiled.of_result(result)

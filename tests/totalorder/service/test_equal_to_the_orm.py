@@ -8,7 +8,7 @@ from services.databases import ALL, sql
 from services.programs import Program, Refused, replay
 
 import totalorder as to
-from totalorder.service import batch
+from totalorder.service.batches import batch
 from totalorder.service.rows import workspace
 
 
@@ -37,8 +37,7 @@ def run_with_crashes(program, domain, url):
 @pytest.mark.parametrize("kind", ALL)
 @pytest.mark.parametrize("seed", range(24))
 def test_tables_and_results_equal_those_of_single_transactions(seed, kind, databases, domain, monkeypatch):
-    monkeypatch.setattr(batch, "_CLOCK_EVERY", 1)  # so that these small batches write early too
-    monkeypatch.setattr(batch, "_WRITE_EVERY", 5)
+    monkeypatch.setattr(batch, "_PART", 5)  # so that these small batches have parts, and write early
     monkeypatch.setattr(workspace, "_MIN_EARLY_ROWS", 1)
     program = Program(f"{seed}{kind}", kind)
     url = databases.new(kind)

@@ -12,7 +12,7 @@ from services.databases import ALL, on, sql
 from services.running import Account, deposit, model_with, running, service_of
 from waiting import wait_until
 
-from totalorder.service import batch, messages
+from totalorder.service.batches import batch, messages
 from totalorder.service.rows import statements, workspace
 
 OWN = "ledger.own"

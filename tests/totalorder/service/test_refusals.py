@@ -1,35 +1,27 @@
 """Whatever would let replicas differ is refused at the start, with the name of its column."""
 
-import uuid
-from datetime import datetime
+import random
+import re
+import secrets
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
 import sqlalchemy as sa
 from services.databases import on, sql
-from services.running import Account, Base, deposit, model_with, service_of
+from services.running import Account, Base, deposit, model_with, outcomes, service_of
 from sqlalchemy.orm import DeclarativeBase, Mapped, MappedAsDataclass, mapped_column
 
 import totalorder as to
 
 
-class Shifted(sa.TypeDecorator):
-    impl = sa.Integer
-
-
 COLUMNS = {
-    "single precision": lambda: sa.Column(sa.REAL),
-    "rounds": lambda: sa.Column(sa.Float(24)),
-    "pads": lambda: sa.Column(sa.CHAR(3)),
-    "no fixed digits": lambda: sa.Column(sa.Numeric),
-    "custom type Shifted": lambda: sa.Column(Shifted),
-    "type Time": lambda: sa.Column(sa.Time),
-    "not a constant": lambda: sa.Column(sa.Uuid, default=uuid.uuid4),
-    "is not a constant": lambda: sa.Column(sa.DateTime, default=sa.func.now()),
-    "that is not a constant": lambda: sa.Column(sa.Integer, sa.Sequence("numbers")),
-    "only the database knows": lambda: sa.Column(sa.DateTime, server_default=sa.func.now()),
-    "every write": lambda: sa.Column(sa.DateTime, onupdate=datetime.now),
-    "at every write": lambda: sa.Column(sa.Integer, sa.Computed("id + 1")),
+    "neither the time nor a UUID": lambda: sa.Column(sa.Text, default=secrets.token_hex),
+    "a default that varies": lambda: sa.Column(sa.Date, default=lambda: datetime.now(UTC).date() + timedelta(days=3)),
+    "that varies": lambda: sa.Column(sa.Double, onupdate=random.random),
+    "time of the process's start": lambda: sa.Column(sa.DateTime, default=datetime.now(UTC)),
+    "only the database can compute": lambda: sa.Column(sa.Double, server_default=sa.func.random()),
+    "raises ZeroDivisionError": lambda: sa.Column(sa.Integer, default=lambda: 1 // 0),
     "exact equality": lambda: sa.Column(sa.Double, primary_key=True),
 }
 
@@ -40,28 +32,30 @@ def test_a_column_of_the_model(why, domain, url):
         service_of(domain, url, models=[model_with(value=COLUMNS[why]())])
 
 
-def test_a_key_that_the_database_numbers(domain, url):
-    with pytest.raises(to.SettingsError, match=r"things.id is numbered by the database. Add autoincrement=False"):
-        service_of(domain, url, models=[model_with(id=sa.Column(sa.Integer, primary_key=True))])
-
-
-def test_a_default_factory(domain, url):
+def test_one_error_lists_all_columns_and_its_remedy_works(domain, url):
     class Own(MappedAsDataclass, DeclarativeBase):
         pass
 
     class Order(Own):
         __tablename__ = "orders"
-        id: Mapped[uuid.UUID] = mapped_column(primary_key=True, default_factory=uuid.uuid4)
+        id: Mapped[str] = mapped_column(primary_key=True, default_factory=secrets.token_hex)
+        draw: Mapped[float] = mapped_column(insert_default=random.random, init=False)
 
-    with pytest.raises(to.SettingsError, match=r"orders.id has a default_factory"):
+    with pytest.raises(to.SettingsError, match="these 2 parts") as raised:
         service_of(domain, url, models=Own)
+    assert re.findall(r"defaults=\{(\S+):", str(raised.value)) == ["Order.draw", "Order.id"]
+
+    def handle(_: int, state):
+        return state.add(Order())
+
+    defaults = {Order.id: lambda state: f"o{state.next_id()}", Order.draw: lambda state: 0.5}
+    assert outcomes(domain, url, handle, [1], models=Own, defaults=defaults) == [{"id": "o1", "draw": 0.5}]
 
 
-def test_a_listener_that_would_never_run(domain, url):
-    thing = model_with()
-    sa.event.listen(thing, "before_update", lambda *_: None)
-    with pytest.raises(to.SettingsError, match="Thing: it has a listener of flushes"):
-        service_of(domain, url, models=[thing])
+def test_an_engine_that_translates_schemas(domain, url):
+    engine = sa.create_engine(url, execution_options={"schema_translate_map": {None: "other"}})
+    with pytest.raises(to.SettingsError, match="schema_translate_map"):
+        service_of(domain, engine)
 
 
 INEXACT_KEYS = {
@@ -101,7 +95,7 @@ def test_a_column_that_only_the_database_has_may_have_only_a_constant_default(do
     ("url", "kind", "why"),
     [
         ("sqlite", sa.Numeric(18, 2), "15 digits"),
-        pytest.param("mariadb", sa.DateTime, "microseconds", marks=pytest.mark.slow),
+        pytest.param("mariadb", sa.TIMESTAMP, "time zone", marks=pytest.mark.slow),
         pytest.param("mariadb", sa.Float, "single precision", marks=pytest.mark.slow),
     ],
     indirect=["url"],

@@ -13,7 +13,7 @@ import pytest
 import sqlalchemy as sa
 from services.databases import ALL, on, sql
 from services.running import Account, deposit, model_with, outcomes, running, service_of
-from sqlalchemy.orm import DeclarativeBase, Mapped, MappedAsDataclass, Session, mapped_column, relationship, validates
+from sqlalchemy.orm import DeclarativeBase, Mapped, MappedAsDataclass, Session, mapped_column, validates
 from waiting import wait_until
 
 import totalorder as to
@@ -89,9 +89,9 @@ def test_a_key_of_another_type_is_a_bug_and_an_impossible_one_has_no_row(domain,
 
 @on(*ALL, "postgresql+psycopg2")
 def test_the_next_event_cannot_repair_a_violation(domain, url):
-    thing = model_with(sa.CheckConstraint("value >= 0"), value=sa.Column(sa.Integer))
+    thing = model_with(sa.CheckConstraint("value >= 0", name="positive"), value=sa.Column(sa.Integer))
     found = outcomes(domain, url, setter(thing, [1, -1, 2]), [0, 0, 1, 2, 0], models=[thing])
-    refused = "ConstraintViolated: A constraint or a trigger has refused the event's changes"
+    refused = "ConstraintViolated: The constraint positive has refused the event's changes"
     assert found == ["None", "1", refused, "1", "2"]
 
 
@@ -212,9 +212,9 @@ OTHER = sa.table("other", sa.column("name"))
         (sa.select(Account).order_by(sa.func.random()), r"calls random\(\)"),
         (sa.select(Account).where(sa.text("1 = 1")), "SQL text"),
         (sa.select(sa.literal_column("now()")), "SQL text"),
-        (sa.select(Account).where(Account.name.in_(sa.select(Account.name).limit(1))), "subquery with a limit"),
+        (sa.select(Account).with_for_update(skip_locked=True), "SKIP LOCKED"),
+        (sa.select(sa.func.count().over(), Account.name), "a window"),
         (sa.select(Account).where(Account.name == OTHER.c.name), "reads other"),
-        (sa.select(Account, Account.name), "beside something else"),
         (sa.delete(Account), "needs a SELECT"),
     ],
 )
@@ -237,23 +237,15 @@ def test_a_kept_row_holds_the_replica(domain, url, caplog):
     assert "@2), and retries in 0.05 s: Error: A row of Account was used after" in held_by(domain, url, handle, caplog)
 
 
-@pytest.mark.parametrize("misuse", ["read", "assign", "key"])
-def test_a_relationship_or_a_changed_key_holds_the_replica(misuse, domain, url, caplog):
-    parent = relationship("Thing", remote_side="Thing.id")
-    thing = model_with(parent_id=sa.Column(sa.ForeignKey("things.id")), parent=parent)
+def test_a_changed_key_holds_the_replica(domain, url, caplog):
+    thing = model_with()
 
     def handle(payload: dict, state):
         first = state.get(thing, 0) or state.add(thing(id=0))
-        if payload["number"] == 2 and misuse == "read":
-            return first.parent
-        if payload["number"] == 2 and misuse == "assign":
-            state.add(thing(id=1, parent=thing(id=2)))
-        elif payload["number"] == 2:
+        if payload["number"] == 2:
             first.id = 7
-        return None
 
-    expected = "changed a primary key" if misuse == "key" else "Thing.parent is not a column"
-    assert expected in held_by(domain, url, handle, caplog, models=[thing])
+    assert "changed a primary key" in held_by(domain, url, handle, caplog, models=[thing])
 
 
 def test_a_row_has_its_models_methods_and_validators(domain, url):

@@ -8,6 +8,7 @@ from sqlalchemy import ColumnElement, Connection, Dialect, Engine, select, type_
 from sqlalchemy.types import UserDefinedType
 
 from totalorder.errors import StateError
+from totalorder.service.rows.catalog import EXACT_VALUES
 from totalorder.service.rows.tables import Field, Table
 from totalorder.subscriber.positions.sqlalchemy_pools import Connections
 
@@ -38,7 +39,7 @@ def _begin(connection: Connection) -> None:
     if connection.dialect.name != "sqlite":
         connection.execution_options(isolation_level="REPEATABLE READ")
         is_postgresql = connection.dialect.name == "postgresql"
-        connection.exec_driver_sql("SELECT 1" if is_postgresql else "START TRANSACTION WITH CONSISTENT SNAPSHOT")
+        connection.exec_driver_sql(EXACT_VALUES if is_postgresql else "START TRANSACTION WITH CONSISTENT SNAPSHOT")
         return
 
     if connection.exec_driver_sql("PRAGMA journal_mode").scalar() != "wal":
@@ -55,7 +56,7 @@ def chunks_of(
 ) -> Iterator[Sequence[Sequence[str | None]]]:
     """Stream a table's rows as cells: those of the key and then the others, each in the order of the columns' names."""
     fields = [field for field in table.fields if field.name not in without]
-    fields.sort(key=lambda field: (not field.column.primary_key, field.column.name))
+    fields.sort(key=lambda field: (field not in table.key_fields, field.column.name))
     query = select(*(type_coerce(field.column, _Cell(field)) for field in fields)).where(*conditions)
     return connection.execute(query, execution_options={"yield_per": _CHUNK_ROWS}).partitions(_CHUNK_ROWS)
 
@@ -69,9 +70,10 @@ class _Cell(UserDefinedType[str]):
         self.field = field  # SQLAlchemy copies a type by the names of its arguments
 
     def result_processor(self, dialect: Dialect, coltype: object) -> Callable[[Any], str | None]:
-        _, column, codec = self.field
-        name, store = column.name, codec.store
-        read: Callable[[Any], Any] | None = column.type.dialect_impl(dialect).result_processor(dialect, coltype)
+        codec = self.field.codec
+        name = self.field.column.name
+        store = codec.store
+        read: Callable[[Any], Any] | None = self.field.type.dialect_impl(dialect).result_processor(dialect, coltype)
         if codec.kind == "boolean":
             read = _BOOLEANS.__getitem__
 

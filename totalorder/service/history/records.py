@@ -39,6 +39,7 @@ class Origin(_Value):
     """How a service has started. If several replicas start at once, the earliest origin counts.
 
     `rows` is the hash of the starting rows, if it is known. `is_upgraded` means that 0.11.0 has applied earlier events.
+    `first_id` is the highest integer key of the starting rows, above which `next_id` counts.
     """
 
     at_ms: int
@@ -46,6 +47,7 @@ class Origin(_Value):
     start: str
     rows: int | None
     is_upgraded: bool
+    first_id: int = 0
     topics: Topics
 
 

@@ -3,7 +3,7 @@
 from typing import NamedTuple, TypeVar
 
 from pydantic import BaseModel
-from sqlalchemy import Connection, inspect, select
+from sqlalchemy import Connection, func, inspect, select
 
 from totalorder.errors import StateError
 from totalorder.service.comparison.hashes import Selection, Summary
@@ -61,6 +61,7 @@ def start_of(connection: Connection, program: Program, database: Database, known
         start=_FIRST if settings.is_from_start else str(settings.options["initial"]),
         rows=None if is_upgraded else _hash_of_rows(connection, database),
         is_upgraded=is_upgraded,
+        first_id=0 if is_upgraded else _highest_key(connection, database),
         topics=Topics(handled=tuple(sorted(program.handlers)), own=settings.own_topic),
     )
     first = min((status.origin for status in known), key=lambda each: (each.at_ms, each.by), default=None)
@@ -78,13 +79,24 @@ def start_of(connection: Connection, program: Program, database: Database, known
         raise StateError(
             f"{what} would start at {origin.start}, at another event than {first.by!r}", remedy=FROM_BACKUP
         )
-    return Start(origin, first.topics)
+    return Start(origin.model_copy(update={"first_id": first.first_id}), first.topics)
+
+
+def _highest_key(connection: Connection, database: Database) -> int:
+    """Return the highest integer key of the tables that `next_id` may number."""
+    tables = [
+        table
+        for table in database.tables
+        if table.key_type is int and inspect(connection).has_table(table.sql.name, table.sql.schema)
+    ]
+    keys = [table.key_fields[0] for table in tables if table.key_fields[0] not in table.numbered]
+    return max([0, *(connection.scalar(select(func.max(key.column))) or 0 for key in keys)])
 
 
 def _hash_of_rows(connection: Connection, database: Database) -> int | None:
     """Return a hash that is the same on each kind of database, or None while a migration is missing."""
     try:
-        database.read_rules(connection)
+        database.read_constraints(connection)
     except SchemaBehind:
         return None if any(inspect(connection).has_table(table.name) for table in database.tables) else _NO_ROWS
 

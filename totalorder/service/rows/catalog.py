@@ -12,14 +12,12 @@ from sqlalchemy.exc import NoSuchTableError, SAWarning
 from sqlalchemy.schema import AddConstraint
 
 from totalorder.errors import Error, SettingsError
-from totalorder.service.rows.columns import Unsupported, codec_of
+from totalorder.service.rows.columns import OPAQUE, codec_of
 from totalorder.service.rows.declarations import first_missing, is_created
-from totalorder.service.rows.tables import Field, Table, refusal
+from totalorder.service.rows.defaults import CONSTANT_SQL
+from totalorder.service.rows.tables import Field, Table, refusal, refuse_all
 
 _SQLITE_DIGITS = 15
-_CONSTANT = re.compile(
-    r"\(*(?:'(?:[^']|'')*'|[-+]?[\d.]+(?:e[-+]?\d+)?|null|true|false)\)*(?:::[\w .\"()\[\],]+)?", re.I
-)
 _EXACT_COLLATION = "utf8mb4_nopad_bin"
 _MIGRATE = "Apply the migration. This replica waits until then"
 
@@ -27,9 +25,8 @@ _POSTGRESQL_FACTS = """
 SELECT
     EXISTS (SELECT FROM pg_trigger WHERE tgrelid = c.oid AND NOT tgisinternal) OR c.relhasrules
         OR EXISTS (SELECT FROM pg_constraint WHERE confrelid = c.oid AND concat(confdeltype, confupdtype) ~ '[cnd]')
-        OR EXISTS (SELECT FROM pg_attribute WHERE attrelid = c.oid AND NOT attisdropped AND (
-            atttypid IN ('timestamp'::regtype, 'timestamptz'::regtype) AND atttypmod BETWEEN 0 AND 5
-            OR atttypid = 'float8'::regtype AND current_setting('extra_float_digits')::int < 1)),
+        OR EXISTS (SELECT FROM pg_attribute WHERE attrelid = c.oid AND NOT attisdropped
+            AND atttypid IN ('timestamp'::regtype, 'timestamptz'::regtype) AND atttypmod BETWEEN 0 AND 5),
     EXISTS (SELECT FROM pg_trigger WHERE tgrelid = c.oid AND tginitdeferred),
     EXISTS (SELECT FROM pg_constraint WHERE conrelid = c.oid AND contype = 'x') OR c.relrowsecurity OR c.relkind <> 'r',
     EXISTS (SELECT FROM pg_constraint WHERE confrelid = c.oid)
@@ -59,7 +56,9 @@ SELECT
     EXISTS (SELECT 1 FROM information_schema.triggers
         WHERE event_object_schema = COALESCE(:schema, DATABASE()) AND event_object_table = :name)
         OR EXISTS (SELECT 1 {_MYSQL_REFERENCES}
-            AND (delete_rule NOT IN ('NO ACTION', 'RESTRICT') OR update_rule NOT IN ('NO ACTION', 'RESTRICT'))),
+            AND (delete_rule NOT IN ('NO ACTION', 'RESTRICT') OR update_rule NOT IN ('NO ACTION', 'RESTRICT')))
+        OR EXISTS (SELECT 1 FROM information_schema.columns
+            WHERE table_schema = COALESCE(:schema, DATABASE()) AND table_name = :name AND datetime_precision < 6),
     FALSE,
     EXISTS (SELECT 1 FROM information_schema.check_constraints
         WHERE constraint_schema = COALESCE(:schema, DATABASE()) AND table_name = :name
@@ -79,6 +78,11 @@ _ANY_DEFERRED = {
     "sqlite": "SELECT 1 FROM sqlite_master WHERE sql LIKE '%DEFERRED%' LIMIT 1",
 }
 """A side effect can reach any table."""
+EXACT_VALUES = "SELECT set_config('TimeZone', 'UTC', true), set_config('extra_float_digits', '3', true)"
+"""For one transaction on PostgreSQL, so that it also works behind a pooler."""
+_HAS_EXACT_VALUES = (
+    "SELECT current_setting('TimeZone') ~ '^(Etc/)?UTC$' AND current_setting('extra_float_digits')::int > 0"
+)
 _UNLOGGED = text("SELECT relpersistence <> 'p' FROM pg_class WHERE oid = to_regclass(:qualified)")
 
 
@@ -87,7 +91,7 @@ class SchemaBehind(Error):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Rules:
+class Constraints:
     """What the database checks or does when a table is written. By default nothing but the primary key."""
 
     is_checked: bool = False
@@ -100,14 +104,27 @@ class Rules:
     """Whether a write may be checked only at the commit."""
 
 
-def read_rules(connection: Connection, tables: Iterable[Table]) -> dict[Table, Rules]:
-    """Return the rules of each table. Raises SchemaBehind, or SettingsError if the schema lets replicas differ."""
+def needs_exact_values(connection: Connection) -> bool:
+    """Return whether each transaction must run EXACT_VALUES."""
+    return connection.dialect.name == "postgresql" and not connection.exec_driver_sql(_HAS_EXACT_VALUES).scalar()
+
+
+def read_constraints(connection: Connection, tables: Iterable[Table]) -> dict[Table, Constraints]:
+    """Return those of each table. Raises SchemaBehind, or SettingsError if the schema lets replicas differ."""
     inspector = inspect(connection)
+    found: dict[Table, Constraints] = {}
+    refusals: list[SettingsError] = []
     with warnings.catch_warnings(action="ignore", category=SAWarning):  # about indexes on expressions
-        return {table: _rules(connection, inspector, table) for table in tables}
+        for table in tables:
+            try:
+                found[table] = _constraints(connection, inspector, table)
+            except SettingsError as error:
+                refusals.append(error)
+    refuse_all(refusals)
+    return found
 
 
-def _rules(connection: Connection, inspector: Inspector, table: Table) -> Rules:
+def _constraints(connection: Connection, inspector: Inspector, table: Table) -> Constraints:
     dialect, name, schema = connection.dialect.name, table.sql.name, table.sql.schema
     try:
         found = {column["name"]: column for column in inspector.get_columns(name, schema)}
@@ -136,7 +153,7 @@ def _rules(connection: Connection, inspector: Inspector, table: Table) -> Rules:
     elif connection.scalar(_UNLOGGED, names):
         remedy = f"Run ALTER TABLE {qualified} SET LOGGED"
         raise SettingsError(f"The table {table.name} is unlogged, so a crash would empty it", remedy=remedy)
-    return Rules(
+    return Constraints(
         is_checked=bool(checked or is_referenced),
         checked_names=frozenset(field.name for field in table.fields if field.column.name in checked),
         has_effects=bool(has_effects),
@@ -166,8 +183,7 @@ def _check_columns(table: Table, found: Mapping[str, Any], dialect: str) -> None
     for field in table.fields:
         if (column := found.get(field.column.name)) is None:
             raise SchemaBehind(f"The column {table.name}.{field.column.name} is missing", remedy=_MIGRATE)
-        if "computed" in column or "identity" in column or (column.get("autoincrement") and dialect != "postgresql"):
-            raise refusal(field.column, "is generated by the database", "Make it an ordinary column")
+        _check_generated(table, field, column, dialect)
         if dialect != "sqlite":
             _check_type(table, field, column["type"], dialect)
         elif field.codec.kind.startswith("numeric") and field.codec.size > _SQLITE_DIGITS:
@@ -176,7 +192,7 @@ def _check_columns(table: Table, found: Mapping[str, Any], dialect: str) -> None
 
     for name in found.keys() - {field.column.name for field in table.fields}:
         column = found[name]
-        is_constant = column["default"] is None or _CONSTANT.fullmatch(column["default"])
+        is_constant = column["default"] is None or CONSTANT_SQL.fullmatch(column["default"])
         if not is_constant or "identity" in column or column.get("autoincrement") is True:
             raise SettingsError(
                 f"Replicas could differ: the column {table.name}.{name} has a default that is not a constant",
@@ -184,14 +200,24 @@ def _check_columns(table: Table, found: Mapping[str, Any], dialect: str) -> None
             )
 
 
+def _check_generated(table: Table, field: Field, found: Mapping[str, Any], dialect: str) -> None:
+    if found.get("identity", {}).get("always"):
+        remedy = f"Run ALTER TABLE {table.name} ALTER {field.column.name} SET GENERATED BY DEFAULT"
+        raise refusal(field.column, "takes only numbers from the database", remedy)
+    if "computed" in found and field.name not in table.left_at_update:
+        raise refusal(field.column, "is generated by the database", "Declare it with Computed")
+    if found.get("autoincrement") and dialect != "postgresql" and field not in table.numbered:
+        raise refusal(field.column, "is numbered by the database", "Remove autoincrement=False from its model")
+
+
 def _check_type(table: Table, field: Field, found: types.TypeEngine[Any], dialect: str) -> None:
     """Raise unless the database's column returns each value that the model's type accepts, unchanged."""
     codec, is_mysql = field.codec, dialect != "postgresql"
-    if codec.kind in ("enum", "uuid") or (is_mysql and codec.kind in ("boolean", "json", "binary")):
+    if codec.kind in ("enum", "uuid", OPAQUE) or (is_mysql and codec.kind in ("boolean", "json", "binary")):
         return  # these have several representations, and each keeps its values or fails
     if is_mysql and isinstance(found, types.DateTime):
-        if isinstance(found, types.TIMESTAMP) or getattr(found, "fsp", None) != 6:
-            raise refusal(field.column, "does not keep microseconds", "Use the type DATETIME(6)")
+        if isinstance(found, types.TIMESTAMP):
+            raise refusal(field.column, "follows the time zone of its connection", "Use the type DATETIME(6)")
         return
     if is_mysql and isinstance(found, types.Float):
         if not isinstance(found, types.Double):
@@ -204,10 +230,7 @@ def _check_type(table: Table, field: Field, found: types.TypeEngine[Any], dialec
         raise refusal(
             field.column, "is a key that may take different texts for equal", 'Use text with the collation "C"'
         )
-    try:
-        actual = codec_of(found)
-    except Unsupported as unsupported:
-        raise refusal(field.column, *unsupported.args) from None
+    actual = codec_of(found)
     if actual.kind != codec.kind or actual.size < codec.size:
         what = f"The column {table.name}.{field.column.name} is {found!r} in the database, but {field.column.type!r}"
         raise SchemaBehind(f"{what} in its model", remedy=_MIGRATE)
@@ -215,7 +238,7 @@ def _check_type(table: Table, field: Field, found: types.TypeEngine[Any], dialec
 
 def _check_key(table: Table, found: Sequence[str]) -> None:
     expected = [field.column.name for field in table.key_fields]
-    if set(found) != set(expected):
+    if table.has_key and set(found) != set(expected):
         raise SchemaBehind(f"The table {table.name} lacks the primary key ({', '.join(expected)})", remedy=_MIGRATE)
 
 

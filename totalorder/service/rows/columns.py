@@ -17,7 +17,7 @@ from decimal import ROUND_HALF_UP, Context, Decimal
 from typing import Any
 from uuid import UUID
 
-from sqlalchemy import types
+from sqlalchemy import Dialect, make_url, types
 from sqlalchemy.types import TypeEngine
 
 from totalorder.errors import Error, EventRejected
@@ -27,8 +27,11 @@ MAX_JSON_DEPTH = 31
 _JSON_INTEGER_FROM = 1e16
 """Python writes larger floats with an exponent, and PostgreSQL's jsonb returns those as integers."""
 _INTEGER_BITS = {"TINYINT": 8, "MEDIUMINT": 24}
-_SUPPORTED = (
-    "Use Integer, BigInteger, String, Text, Boolean, Numeric, Double, Date, DateTime, Uuid, Enum, JSON or LargeBinary"
+OPAQUE = "opaque"
+"""The kind of a type whose conversions only the database knows."""
+_HOOKS = (
+    *("process_bind_param", "process_result_value", "bind_processor", "result_processor"),
+    *("bind_expression", "column_expression", "compare_values"),
 )
 Convert = Callable[[Any], Any]
 
@@ -54,7 +57,7 @@ class WrongType(Error):
 
 
 class Unsupported(Exception):
-    """A column's type would let replicas differ. The arguments are the reason and the remedy."""
+    """A column would let replicas differ. The argument is the reason."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -75,23 +78,48 @@ class Codec:
     """From the value that SQLAlchemy returns to the stored one, if they differ."""
 
 
+_OPAQUE = Codec(kind=OPAQUE, store=lambda value: value)
+
+
+def base_of(column_type: TypeEngine[Any], dialect_name: str, dialect: Dialect | None = None) -> TypeEngine[Any]:
+    """Return the type that a database has for a column, without variants and decorators."""
+    return _layers(column_type, dialect_name, dialect)[-1]
+
+
+def is_converted(column_type: TypeEngine[Any], dialect_name: str) -> bool:
+    """Return whether the application's own code converts a column's values."""
+    *decorators, base = _layers(column_type, dialect_name, None)
+    classes = [kind for each in (*decorators, base) for kind in type(each).__mro__]
+    own = [kind for kind in classes if not kind.__module__.startswith("sqlalchemy.sql.type_api")]
+    own = [
+        kind for kind in own if issubclass(kind, types.TypeDecorator) or not kind.__module__.startswith("sqlalchemy")
+    ]
+    return any(hook in vars(kind) for kind in own for hook in _HOOKS)
+
+
+def _layers(column_type: TypeEngine[Any], dialect_name: str, dialect: Dialect | None) -> list[TypeEngine[Any]]:
+    column_type = column_type._variant_mapping.get(dialect_name, column_type)
+    if not isinstance(column_type, types.TypeDecorator):
+        return [column_type]
+    dialect = dialect or make_url(f"{dialect_name or 'sqlite'}://").get_dialect()()
+    return [column_type, *_layers(column_type.load_dialect_impl(dialect), dialect_name, dialect)]
+
+
 def codec_of(column_type: TypeEngine[Any], max_bytes: float = math.inf) -> Codec:
-    """Return the codec of a type. `max_bytes` limits text and bytes. Raises Unsupported."""
+    """Return the codec of a result of `base_of`. `max_bytes` limits text and bytes."""
     match column_type:
-        case types.TypeDecorator():
-            raise Unsupported(f"has the custom type {type(column_type).__name__}", _SUPPORTED)
+        case types.CHAR() | types.NCHAR() | types.REAL():  # each database pads and rounds in its own way
+            return _OPAQUE
+        case types.Integer() if getattr(column_type, "unsigned", False):
+            return _OPAQUE
         case types.Boolean():
             return Codec(kind="boolean", store=_store_boolean)
         case types.Integer():
             return _integer(_bits_of(column_type))
         case types.Enum():
             return _enum(column_type)
-        case types.CHAR() | types.NCHAR():
-            raise Unsupported("has a type that pads its text with spaces", "Use String(n)")
         case types.String():
             return _text(column_type.length or math.inf, max_bytes)
-        case types.REAL():
-            raise Unsupported("has single precision, which each database rounds in its own way", "Use Double")
         case types.Float():
             return _float(column_type)
         case types.Numeric():
@@ -106,7 +134,7 @@ def codec_of(column_type: TypeEngine[Any], max_bytes: float = math.inf) -> Codec
             return _json(max_bytes)
         case types.LargeBinary():
             return _binary(min(column_type.length or math.inf, max_bytes))
-    raise Unsupported(f"has the type {type(column_type).__name__}", _SUPPORTED)
+    return _OPAQUE
 
 
 def nullable(codec: Codec) -> Codec:
@@ -125,8 +153,6 @@ def _store_boolean(value: object) -> bool:
 
 
 def _bits_of(column_type: types.Integer) -> int:
-    if getattr(column_type, "unsigned", False):
-        raise Unsupported("is unsigned", "Use BigInteger")
     if isinstance(column_type, types.BigInteger):
         return 64
     if isinstance(column_type, types.SmallInteger):
@@ -152,7 +178,7 @@ def _integer(bits: int) -> Codec:
 
 def _float(column_type: types.Float[Any]) -> Codec:
     if column_type.asdecimal or (column_type.precision or 53) < 53:
-        raise Unsupported("rounds its values", "Use Double, or Numeric with a precision and a scale")
+        return _OPAQUE
     return Codec(kind="float", store=_store_float)
 
 
@@ -171,7 +197,7 @@ def _store_float(value: object) -> float:
 def _numeric(column_type: types.Numeric[Any]) -> Codec:
     precision, scale = column_type.precision, column_type.scale
     if precision is None or scale is None or not column_type.asdecimal:
-        raise Unsupported("has no fixed digits", "Use a type such as Numeric(15, 2), with Decimal values")
+        return _OPAQUE
     step = Decimal(1).scaleb(-scale)
     context = Context(prec=precision, rounding=ROUND_HALF_UP, traps=[])
 
@@ -232,7 +258,7 @@ def _enum(column_type: types.Enum) -> Codec:
     kind = column_type.enum_class
     members: list[Any] = column_type.enums if kind is None else list(kind)
     if len(members) != len(column_type.enums):
-        raise Unsupported("has an enum with aliases", "Give each member one name")
+        return _OPAQUE  # it has aliases
     by_name = dict(zip(column_type.enums, members, strict=True))
     names: dict[object, str] = {name: name for name in by_name} | {member: name for name, member in by_name.items()}
 

@@ -23,7 +23,7 @@ from sqlalchemy import (
 )
 from sqlalchemy.dialects.postgresql import ExcludeConstraint
 
-from totalorder.service.rows.tables import Table
+from totalorder.service.rows.tables import Field, Table
 
 _POSTGRESQL_UNIQUE = """
 SELECT c.relname, a.attname, i.indisunique AND i.indpred IS NULL AND i.indexprs IS NULL,
@@ -94,11 +94,11 @@ class _Comparison:
         yield from self._missing_foreign_keys()
 
         checks = [self._check_of(each) for each in self._declared(CheckConstraint)]
-        enums = [field.column for field in self._table.fields if field.codec.kind == "enum"]
+        enums = [field for field in self._table.fields if field.codec.kind == "enum"]
         found = self._found_checks() if checks or enums else []
         yield from self._missing_checks(checks, found)
-        for column in enums:
-            yield from self._missing_members(column, checks, found)
+        for field in enums:
+            yield from self._missing_members(field, checks, found)
 
     def _declared(self, *kinds: type) -> list[Any]:
         """Return the model's constraints and indexes of these kinds, except for the CHECKs that a type brings."""
@@ -238,10 +238,9 @@ class _Comparison:
     def _mentioned(self, sql: str) -> set[str]:
         return {name for name in _names(self._sql.columns) if re.search(rf"(?<!\w){re.escape(name)}(?!\w)", sql, re.I)}
 
-    def _missing_members(
-        self, column: Column[Any], declared: Sequence[_Check], found: Sequence[_Check]
-    ) -> Iterator[str]:
-        enum: Any = column.type._variant_mapping.get(self._dialect, column.type)
+    def _missing_members(self, field: Field, declared: Sequence[_Check], found: Sequence[_Check]) -> Iterator[str]:
+        column = field.column
+        enum: Any = field.type
         members = [member for member in enum.enums if not _ESCAPED.search(member)]
         reflected = self._inspector.get_columns(self._sql.name, self._sql.schema)
         actual = next(each["type"] for each in reflected if each["name"] == column.name)

@@ -1,139 +1,108 @@
-"""The class of a handler's rows: a subclass of the model that has its methods, and plain attributes.
+"""Plain rows: instances of a subclass of the model that has its methods, and plain attributes.
 
-SQLAlchemy's attributes record each change for a session. A service has none, and that work would take longer than all
-the rest of an event. For the same reason, calling a model inside a handler constructs a plain row.
+SQLAlchemy's attributes record each change for a session, which takes longer than all the rest of an event. So a model
+that has nothing but columns gets plain rows. A handler that reaches anything else runs again on a Session.
 """
 
-import inspect
 import threading
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from functools import wraps
 from typing import Any, NoReturn
-from weakref import WeakSet
 
 from sqlalchemy.orm import Mapper
 
 from totalorder.errors import Error
 
+_FLUSH_EVENTS = tuple(f"{when}_{what}" for when in ("before", "after") for what in ("insert", "update", "delete"))
+_INSTANCE_EVENTS = ("load", "refresh", "refresh_flush", "expire")
+_LAZY = ("select", True, "dynamic", "write_only")
+
 
 class _Thread(threading.local):
-    classes: Mapping[type, type] = {}
-    """The plain class of each model, while this thread runs handlers."""
+    need_session: Callable[[str], NoReturn] | None = None
 
 
 _thread = _Thread()
-_diverted: WeakSet[type] = WeakSet()
+
+
+@contextmanager
+def calling_handlers(need_session: Callable[[str], NoReturn]) -> Iterator[None]:
+    """During a block, call `need_session` with the reason if this thread uses more of a plain row than its columns."""
+    _thread.need_session = need_session
+    try:
+        yield
+    finally:
+        _thread.need_session = None
 
 
 class Plain:
-    """The first base of a plain class. It keeps SQLAlchemy from mapping that class."""
+    """Precedes the model among a plain class's ancestors, and keeps SQLAlchemy from mapping that class."""
+
+    __slots__ = ()
 
     def __init_subclass__(cls) -> None:
         pass
 
 
-class _Absent:
-    """Replaces a mapped attribute. Python consults it only if the row has no value of that name."""
+class _Expired:
+    """Replaces a column's attribute. Python consults it only if the row has no value of that name."""
 
-    def __init__(self, what: str, remedy: str) -> None:
-        self._what = what
-        self._remedy = remedy
+    def __init__(self, model: type, name: str) -> None:
+        self._model = model.__name__
+        self._name = name
 
     def __get__(self, row: object, owner: type | None = None) -> Any:
-        if row is None:
-            return self
-        raise Error(self._what, remedy=self._remedy)
+        return self if row is None else self._leave(row)
+
+    def _leave(self, row: object) -> NoReturn:
+        if row.__dict__ and _thread.need_session is not None:
+            _thread.need_session(f"it uses {self._model}.{self._name}")
+        what = f"A row of {self._model} was used after its event"
+        raise Error(what, remedy="Do not keep rows. Call state.get() in each handler")
 
 
-class _Refused(_Absent):
+class _Mapped(_Expired):
+    """Replaces any other attribute that SQLAlchemy manages."""
+
     def __set__(self, row: object, value: object) -> NoReturn:
-        raise Error(self._what, remedy=self._remedy)
-
-
-def unavailable(model: type, name: str) -> tuple[str, str]:
-    """Return the message and the remedy for an attribute that is not a column."""
-    return (
-        f"{model.__name__}.{name} is not a column, so a handler cannot use it",
-        "Use the row's own columns, and get related rows with state.get() or state.query()",
-    )
+        self._leave(row)
 
 
 def plain_class(mapper: Mapper[Any], names: Sequence[str]) -> type:
     """Return the plain class of a model whose columns have these attributes."""
     model: Any = mapper.class_
-    expired = _Absent(
-        f"A row of {model.__name__} was used after its event",
-        "Do not keep rows. Call state.get() in each handler",
-    )
-    others = set(mapper.attrs.keys()) - set(mapper.synonyms.keys()) - set(names)
-    members: dict[str, Any] = {name: _Refused(*unavailable(model, name)) for name in others}
-    members |= dict.fromkeys(names, expired)
+    others = {"_sa_instance_state", *mapper.attrs.keys()} - {*mapper.synonyms.keys(), *names}
+    members: dict[str, Any] = {name: _Mapped(model, name) for name in others}
+    members |= {name: _Expired(model, name) for name in names}
     members |= {"__abstract__": True, "__module__": model.__module__, "__class__": property(lambda _: model)}
-    if mapper.validators:
-        members["__setattr__"] = _validating(mapper.validators)
 
-    has_own_new = model.__new__ is not object.__new__ and model not in _diverted
-    if not others and not has_own_new and (constructor := _constructor(model, names)):
-        members["__init__"] = constructor
-        _divert(model)
-    made: type = type.__new__(type(model), model.__name__, (Plain, model), members)
+    # With the model as its only base, it has the same layout, so that a new instance can change its class.
+    metaclass = type("PlainType", (type(model),), {"mro": lambda cls: [cls, Plain, *model.__mro__]})
+    made: type = type.__new__(metaclass, model.__name__, (model,), members)
     return made
 
 
-def _validating(validators: Mapping[str, Any]) -> Callable[[Any, str, Any], None]:
-    def assign(row: Any, name: str, value: Any) -> None:
-        if name in validators:
-            validate, _ = validators[name]
-            value = validate(row, name, value)
-        object.__setattr__(row, name, value)
-
-    return assign
-
-
-# --- new rows ---------------------------------------------------------------------------------------------------------
+def why_not_built(mapper: Mapper[Any]) -> str:
+    """Return why only a SELECT of the ORM can create a model's instances, or nothing if its row is enough."""
+    reasons = {
+        "has inheritance": mapper.inherits is not None or mapper.polymorphic_on is not None,
+        "has a listener of loads": any(getattr(mapper.class_manager.dispatch, name) for name in _INSTANCE_EVENTS),
+        "has a relationship that is not lazy": any(each.lazy not in _LAZY for each in mapper.relationships),
+    }
+    return next((why for why, applies in reasons.items() if applies), "")
 
 
-def _divert(model: Any) -> None:
-    """Give a model a `__new__` that follows `constructing`. In any other thread it behaves as before."""
-
-    @wraps(model.__init__)  # `inspect.signature` of the model stays the same
-    def new(cls: type, /, *_arguments: object, **_keywords: object) -> object:
-        return object.__new__(_thread.classes.get(cls, cls))
-
-    type.__setattr__(model, "__new__", staticmethod(new))
-    _diverted.add(model)
-
-
-def _constructor(model: Any, names: Sequence[str]) -> Callable[..., None] | None:
-    """Return the model's constructor without its instrumentation, or None if it may need that."""
-    own = model.__mapper__.class_manager.original_init
-    parameters = inspect.signature(own).parameters
-    defaults = [each.default for each in parameters.values()]
-    if any(type(default).__module__.startswith("sqlalchemy") for default in defaults):
-        return None
-
-    constructor: Callable[..., None] = own
-    if (
-        "__dataclass_fields__" in vars(model)
-        and own.__code__.co_filename == "<string>"
-        and set(names) <= set(parameters)
-    ):
-        return constructor  # it assigns every column
-    blank = dict.fromkeys(names)
-
-    def construct(row: object, /, *arguments: object, **keywords: object) -> None:
-        row.__dict__.update(blank)
-        constructor(row, *arguments, **keywords)
-
-    return construct
-
-
-@contextmanager
-def constructing(classes: Mapping[type, type]) -> Iterator[None]:
-    """Make the models construct their plain classes in this thread, during a block."""
-    _thread.classes = {model: plain for model, plain in classes.items() if "__init__" in vars(plain)}
-    try:
-        yield
-    finally:
-        _thread.classes = {}
+def why_not_plain(mapper: Mapper[Any]) -> str:
+    """Return what a plain row of a model would miss, or nothing."""
+    model: Any = mapper.class_
+    attributes = [mapper.class_manager[each.key] for each in mapper.column_attrs]
+    has_hooks = model.__setattr__ is not object.__setattr__ or model.__getattribute__ is not object.__getattribute__
+    reasons = {
+        "has a version counter": mapper.version_id_col is not None,
+        "has a listener of flushes": any(getattr(mapper.dispatch, name) for name in _FLUSH_EVENTS),
+        "has a validator or a listener of an attribute": any(
+            each.dispatch.set or each.dispatch.init_scalar for each in attributes
+        ),
+        "has its own access to attributes": has_hooks or model.__new__ is not object.__new__,
+    }
+    return why_not_built(mapper) or next((why for why, applies in reasons.items() if applies), "")

@@ -5,8 +5,24 @@ from functools import lru_cache
 from operator import itemgetter
 from typing import Any
 
-from sqlalchemy import ARRAY, ColumnElement, Connection, Text, and_, bindparam, cast, func, select, true, tuple_, types
+from sqlalchemy import (
+    ARRAY,
+    ColumnElement,
+    Connection,
+    Select,
+    Text,
+    and_,
+    bindparam,
+    cast,
+    func,
+    select,
+    true,
+    tuple_,
+    type_coerce,
+    types,
+)
 from sqlalchemy.dialects import postgresql
+from sqlalchemy.schema import Sequence as SqlSequence
 from sqlalchemy.sql.expression import Executable, TableValuedAlias
 
 from totalorder.service.rows.tables import Field, Stored, Table
@@ -24,7 +40,7 @@ _WIDEST: dict[str, types.TypeEngine[Any]] = {"text": Text(), "integer": types.Bi
 
 def load(connection: Connection, table: Table, keys: Sequence[Any]) -> list[Stored]:
     """Return the rows that have these keys."""
-    if connection.dialect.name == "postgresql":
+    if connection.dialect.name == "postgresql" and table.is_exact:
         columns = [keys] if table.key_name else zip(*keys, strict=True)
         arrays = {_parameter(field): _array(field, it) for field, it in zip(table.key_fields, columns, strict=True)}
         return table.loaded(connection.execute(_select_by_arrays(table), arrays).all())
@@ -55,6 +71,16 @@ def write(
 
 
 @lru_cache(_MAX_STATEMENTS)
+def select_all(table: Table) -> Select[Any]:
+    """Return a query whose records `Table.loaded` takes."""
+    return select(*map(_as_stored, table.fields))
+
+
+def _as_stored(field: Field) -> ColumnElement[Any]:
+    return field.column if field.is_exact else type_coerce(field.column, field.type)
+
+
+@lru_cache(_MAX_STATEMENTS)
 def _select_by_arrays(table: Table) -> Executable:
     """A join makes PostgreSQL look up each key in the index, however small the table was when it chose the plan."""
     given = _unnested(table.key_fields)
@@ -65,9 +91,9 @@ def _select_by_arrays(table: Table) -> Executable:
 
 @lru_cache(_MAX_STATEMENTS)
 def _select_by_list(table: Table) -> Executable:
-    columns = [field.column for field in table.key_fields]
+    columns = list(map(_as_stored, table.key_fields))
     key = columns[0] if table.key_name else tuple_(*columns)
-    return select(table.sql).where(key.in_(bindparam("keys", expanding=True)))
+    return select_all(table).where(key.in_(bindparam("keys", expanding=True)))
 
 
 @lru_cache(_MAX_STATEMENTS)
@@ -111,6 +137,16 @@ def _parameter(field: Field) -> str:
     return f"totalorder_{field.name}"
 
 
+def follow_counter(connection: Connection, table: Table, field: Field, value: int) -> None:
+    """Move a column's sequence to the service's counter, so that the application can leave the service."""
+    if connection.dialect.name == "postgresql" and value > 0:  # the others follow by themselves
+        preparer = connection.dialect.identifier_preparer
+        own = field.column.default
+        name = func.pg_get_serial_sequence(preparer.format_table(table.sql), field.column.name)
+        sequence = preparer.format_sequence(own) if isinstance(own, SqlSequence) and not own.optional else name
+        connection.execute(select(func.setval(cast(sequence, postgresql.REGCLASS), cast(value, types.BigInteger))))
+
+
 # --- PostgreSQL's arrays ----------------------------------------------------------------------------------------------
 
 
@@ -120,7 +156,7 @@ def _unnested(fields: Sequence[Field]) -> TableValuedAlias:
 
 
 def _element_type(field: Field) -> types.TypeEngine[Any]:
-    return next((widest for kind, widest in _WIDEST.items() if field.codec.kind.startswith(kind)), field.column.type)
+    return next((widest for kind, widest in _WIDEST.items() if field.codec.kind.startswith(kind)), field.type)
 
 
 def _array(field: Field, values: Sequence[Any]) -> str:
@@ -131,7 +167,7 @@ def _array(field: Field, values: Sequence[Any]) -> str:
     texts = values
     if field.codec.kind == "binary":
         texts = [value is not None and f"\\x{value.hex()}" for value in values]
-    elif not getattr(field.column.type, "native_uuid", True):
+    elif not getattr(field.type, "native_uuid", True):
         texts = [str(value).replace("-", "") for value in values]
     escaped = "\0".join(map(str, texts)).replace("\\", "\\\\").replace('"', '\\"')
     if None not in values:

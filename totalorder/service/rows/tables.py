@@ -1,79 +1,138 @@
-"""Describes one of the application's models, and refuses whatever in it would let replicas differ."""
+"""Describes one of the application's tables, and finds whatever in it would let replicas differ."""
 
-import dataclasses
 import math
-from collections.abc import Callable, Iterable, Sequence
-from copy import deepcopy
-from functools import partial
-from typing import Any, NamedTuple, NoReturn
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, NoReturn
 from zlib import crc32
 
 import sqlalchemy
-from sqlalchemy import Column, ColumnDefault, PrimaryKeyConstraint, UniqueConstraint, types
-from sqlalchemy.orm import Mapper
+from sqlalchemy import Column, PrimaryKeyConstraint, UniqueConstraint, types
 
 from totalorder.errors import Error, EventRejected, SettingsError
-from totalorder.service.rows.columns import Codec, Convert, Unfit, UnfitType, Unsupported, WrongType, codec_of, nullable
+from totalorder.service.rows import columns
+from totalorder.service.rows.columns import Codec, Convert, Unfit, UnfitType, Unsupported, WrongType
 from totalorder.service.rows.converters import ColumnRule, Stored as Stored, generate
-from totalorder.service.rows.plain import plain_class
+from totalorder.service.rows.defaults import Clock, Constant, Left, Make, is_numbered, make_of
 
 MAX_INDEX_BYTES = 2_000
 """The columns of an index share this many bytes. PostgreSQL fails at about 2,700, depending on compression."""
 _MYSQL_MAX_BYTES = 65_535
-_EMPTY_FACTORIES = (dict, list)
-_FLUSH_EVENTS = tuple(f"{when}_{what}" for when in ("before", "after") for what in ("insert", "update", "delete"))
-_SET_IT = "Set the value in the handler. `state.next_id()` and `state.time` are the same on every replica"
 
 
-class Field(NamedTuple):
-    """One column of a model."""
+@dataclass(frozen=True, eq=False)
+class Field:
+    """One column of a table.
+
+    Attributes:
+        name: The model's attribute, or the column's key if the table has no model.
+        type: The column's type in the database, which `codec` describes.
+        is_exact: Whether `codec` tells what the database stores for a handler's value.
+    """
 
     name: str
-    """The model's attribute."""
     column: Column[Any]
+    type: types.TypeEngine[Any]
     codec: Codec
+    is_exact: bool
 
 
 class Table:
-    """A model's columns, and the conversions of its rows and keys.
+    """A table's columns, and the conversions of its rows and keys.
 
-    A key is the stored value of the primary key, or a tuple of them if it has several columns.
+    A key is the stored value of the primary key, or a tuple of them if it has several columns. Without a primary key,
+    all columns count as the key.
 
-    Raises:
-        SettingsError: The model would let replicas differ. The message names the column.
+    Args:
+        source: A SQLAlchemy Table, or the one model that has all its columns.
+        declared: The application's own functions for defaults that vary.
+
+    Attributes:
+        order: A table comes after those that its foreign keys refer to.
+        row_class: The class of its plain rows, if it can have them.
+        numbered: The fields that a counter numbers.
+        defaults: By field, the values of an insert. `updates` has those of an update.
+        left: The fields whose default SQLAlchemy or the database computes. `left_at_update` is likewise.
+        seeds: For `digests`: each field, a number for its column, and whether it is part of the key.
+        key_name: The field of a key with one column, and otherwise empty.
+        key_type: A key of exactly this type is its own stored form.
     """
 
-    def __init__(self, model: type, dialect: str = "") -> None:
-        mapper = _mapper_of(model)
-        assert isinstance(mapper.local_table, sqlalchemy.Table), "_mapper_of has checked it"
-        self.model = model
-        self.sql = mapper.local_table
+    def __init__(self, source: Any, dialect: str = "", declared: Mapping[Column[Any], Make] | None = None) -> None:
+        mapper = None if isinstance(source, sqlalchemy.Table) else sqlalchemy.inspect(source)
+        self.model: Any = mapper and source
+        self.sql: sqlalchemy.Table = source if mapper is None else mapper.local_table
         self.name = self.sql.fullname
-        self.fields = [_field(mapper, column, dialect) for column in self.sql.columns]
-        self.key_fields = [field for column in mapper.primary_key for field in self.fields if field.column is column]
-        self.value_names = tuple(field.name for field in self.fields if not field.column.primary_key)
         self.order = self.sql.metadata.sorted_tables.index(self.sql)
-        """A table comes after those that its foreign keys refer to."""
-        self.row_class = plain_class(mapper, [field.name for field in self.fields])
+        self.row_class: Any = None
 
-        self._names = [field.name for field in self.fields]
-        self.stored, self.changed = generate([self._rule(field) for field in self.fields], self.refuse_key)
-        """See Converters. They raise EventRejected or WrongType."""
-        self._loads = [(field.name, field.codec.load) for field in self.fields if field.codec.load]
-        self.shows: Sequence[tuple[str, Convert]] = [(it.name, it.codec.show) for it in self.fields if it.codec.show]
-        self.defaults = [(field.name, make) for field in self.fields if (make := _default_of(field.column))]
-        self.relationships = list(mapper.relationships.keys())
-        self.seeds = [
-            (name, crc32(f"{self.sql.name}.{column.name}".encode()), bool(column.primary_key))
-            for name, column, _ in self.fields
-        ]
-        """For `digests`: each attribute, a number for its column, and whether it is part of the key."""
+        names = {column: each.key for each in mapper.column_attrs for column in each.columns} if mapper else {}
+        self.fields = [_field(names.get(column, column.key), column, dialect) for column in self.sql.columns]
+        self.by_name = {field.name: field for field in self.fields}
+        self.by_key = {field.column.key: field for field in self.fields}
+        self.is_exact = all(field.is_exact for field in self.fields)
 
+        self.has_key = bool(self.sql.primary_key)
+        key_columns = mapper.primary_key if mapper else self.sql.primary_key or self.sql.columns
+        self.key_fields = [self.by_key[column.key] for column in key_columns]
         self.key_name = self.key_fields[0].name if len(self.key_fields) == 1 else ""
-        """The attribute of a key with one column, and otherwise empty."""
         kind = self.key_fields[0].codec.kind if self.key_name else ""
         self.key_type = {"text": str, "integer": int}.get(kind)
-        """A key of exactly this type is its own stored form."""
+        self.value_names = tuple(field.name for field in self.fields if field not in self.key_fields)
+
+        rules = [self._rule(field) for field in self.fields]
+        self.stores = {rule.name: rule.store for rule in rules}
+        self.stored, self.changed = generate(rules, self.refuse_key)
+        """See Converters. They and `stores` raise EventRejected or WrongType."""
+        self._loads = [(field.name, field.codec.load) for field in self.fields if field.codec.load]
+        self.shows: Sequence[tuple[str, Convert]] = [(it.name, it.codec.show) for it in self.fields if it.codec.show]
+        self.seeds = [
+            (it.name, crc32(f"{self.sql.name}.{it.column.name}".encode()), it in self.key_fields) for it in self.fields
+        ]
+
+        self.refusals: list[SettingsError] = []
+        self.numbered: list[Field] = []
+        self.defaults: dict[str, Make] = {}
+        self.updates: dict[str, Make] = {}
+        self.left: set[str] = set()
+        self.left_at_update: set[str] = set()
+        for field in self.fields:
+            self._add_values(field, (declared or {}).get(field.column))
+        self.has_random_updates = not all(isinstance(make, Clock | Constant) for make in self.updates.values())
+
+    def _add_values(self, field: Field, declared: Make | None) -> None:
+        column = field.column
+        if column.primary_key and field.codec.kind in ("float", "json"):
+            why = "is a key whose values have no exact equality"
+            self.refusals.append(refusal(column, why, "Use an integer, a text or a UUID"))
+
+        at_insert = column.server_default if column.default is None else column.default
+        at_update = column.server_onupdate if column.onupdate is None else column.onupdate
+        if declared is not None:
+            if at_insert is not None or at_update is None:
+                self.defaults[field.name] = declared
+            if at_update is not None:
+                self.updates[field.name] = declared
+            return
+        if is_numbered(column):
+            self.numbered.append(field)
+            at_insert = None
+
+        for generator, makes, left in (
+            (at_insert, self.defaults, self.left),
+            (at_update, self.updates, self.left_at_update),
+        ):
+            try:
+                if generator is not None:
+                    makes[field.name] = make_of(generator, column.type)
+            except Left:
+                left.add(field.name)
+            except Unsupported as unsupported:
+                self.refusals.append(refusal(column, unsupported.args[0], declare_remedy(self.model, field.name)))
+
+    def counter_of(self, field: Field) -> str:
+        """Return the name of the counter that numbers a field."""
+        return f"{self.name}.{field.column.name}"[-100:]
 
     # --- keys ---------------------------------------------------------------------------------------------------------
 
@@ -82,7 +141,7 @@ class Table:
         parts = (given,) if self.key_name else given
         if not isinstance(parts, tuple) or len(parts) != len(self.key_fields):
             names = ", ".join(field.name for field in self.key_fields)
-            raise Error(f"Invalid key for {self.model.__name__}", remedy=f"Pass the tuple ({names})")
+            raise Error(f"Invalid key for {self.name}", remedy=f"Pass the tuple ({names})")
 
         stored = []
         for field, part in zip(self.key_fields, parts, strict=True):
@@ -96,12 +155,7 @@ class Table:
 
     def new_key(self, row: object) -> Any:
         """Return the key in a handler's row. Raises EventRejected or WrongType."""
-        stored = []
-        for name, column, codec in self.key_fields:
-            try:
-                stored.append(codec.store(getattr(row, name)))
-            except Unfit as unfit:
-                raise self._error(column, unfit) from None
+        stored = [self.stores[field.name](getattr(row, field.name)) for field in self.key_fields]
         return stored[0] if self.key_name else tuple(stored)
 
     def key_of(self, row: Stored) -> Any:
@@ -110,17 +164,31 @@ class Table:
             return row[self.key_name]
         return tuple(row[field.name] for field in self.key_fields)
 
+    def identity_of(self, key: Any) -> Any:
+        """Return a key as the ORM has it."""
+        parts = zip(self.key_fields, (key,) if self.key_name else key, strict=True)
+        shown = tuple(part if field.codec.show is None else field.codec.show(part) for field, part in parts)
+        return shown[0] if self.key_name else shown
+
     # --- rows ---------------------------------------------------------------------------------------------------------
 
     def loaded(self, records: Iterable[Sequence[Any]]) -> list[Stored]:
         """Return the stored form of the rows that SQLAlchemy has returned for all columns."""
-        names = self._names
+        names = list(self.by_name)
         rows = [dict(zip(names, record)) for record in records]  # noqa: B905
         for name, load in self._loads:
             for row in rows:
                 if row[name] is not None:
                     row[name] = load(row[name])
         return rows
+
+    def shown(self, stored: Stored) -> dict[str, Any]:
+        """Return the attributes of a handler's row."""
+        return stored | {name: show(stored[name]) for name, show in self.shows if stored[name] is not None}
+
+    def unshown(self, stored: Stored) -> dict[str, Any]:
+        """Return the attributes that need no conversion. A handler may still change its JSON through an alias."""
+        return {name: value for name, value in stored.items() if self.by_name[name].codec.show is None}
 
     def refuse_key(self) -> NoReturn:
         """Raise the error for a row whose key a handler has changed."""
@@ -133,7 +201,7 @@ class Table:
             except Unfit as unfit:
                 raise self._error(field.column, unfit) from None
 
-        return ColumnRule(field.name, bool(field.column.primary_key), store, field.codec.as_is)
+        return ColumnRule(field.name, field in self.key_fields, store, field.codec.as_is)
 
     def _error(self, column: Column[Any], unfit: Unfit) -> EventRejected | WrongType:
         subject = f"The column {self.name}.{column.name}"
@@ -149,16 +217,6 @@ class Table:
         return error
 
 
-def models_of(given: object) -> list[type]:
-    """Return the models of a declarative base, or those of a list."""
-    registry = getattr(given, "registry", None)
-    if registry is not None and sqlalchemy.inspect(given, raiseerr=False) is None:
-        return sorted((mapper.class_ for mapper in registry.mappers), key=lambda model: model.__name__)
-    if isinstance(given, list | tuple):
-        return list(given)
-    raise SettingsError(f"Invalid models: {given!r:.100}", remedy="Pass your declarative base, or a list of models")
-
-
 def refusal(column: Column[Any], why: str, remedy: str) -> SettingsError:
     """Return the error for a column that would let replicas differ."""
     return SettingsError(
@@ -166,72 +224,27 @@ def refusal(column: Column[Any], why: str, remedy: str) -> SettingsError:
     )
 
 
-# --- checks of the model ----------------------------------------------------------------------------------------------
+def declare_remedy(model: type | None, name: str) -> str:
+    """Return the remedy for a default that varies."""
+    column = f"table.c.{name}" if model is None else f"{model.__name__}.{name}"
+    return f"Compute it from state.time or state.new_uuid(), with defaults={{{column}: lambda state: …}}"
 
 
-def _mapper_of(model: type) -> Mapper[Any]:
-    mapper: object = sqlalchemy.inspect(model, raiseerr=False)
-    if not isinstance(mapper, Mapper):
-        raise SettingsError(f"Not a SQLAlchemy model: {model!r:.100}", remedy="Pass a mapped class")
-    mapper.registry.configure()
-
-    table = mapper.local_table
-    unsupported = {
-        "inherits from another model": mapper.inherits is not None or mapper.polymorphic_on is not None,
-        "has a version counter, which counts writes": mapper.version_id_col is not None,
-        "has a listener of flushes": any(getattr(mapper.dispatch, name) for name in _FLUSH_EVENTS),
-        "is not mapped to one table and its primary key": not isinstance(table, sqlalchemy.Table)
-        or set(mapper.primary_key) != set(table.primary_key),
-    }
-    for why, applies in unsupported.items():
-        if applies:
-            raise SettingsError(
-                f"A service cannot use the model {model.__name__}: it {why}", remedy="Use a plain model"
-            )
-    return mapper
+def refuse_all(errors: Iterable[SettingsError]) -> None:
+    """Raise one error that lists all of these, if there are any."""
+    distinct = list({error.what: error for error in errors}.values())
+    if len(distinct) == 1:
+        raise distinct[0]
+    if distinct:
+        lines = "".join(f"\n- {error}" for error in distinct)
+        raise SettingsError(f"The service cannot use these {len(distinct)} parts of its models:{lines}")
 
 
-def _field(mapper: Mapper[Any], column: Column[Any], dialect: str) -> Field:
-    name = next((key for key, mapped in mapper.columns.items() if mapped is column), None)
-    if name is None:
-        raise refusal(column, "has no attribute in its model", "Map it")
-    _check_defaults(mapper.class_, name, column)
-
-    column_type = column.type._variant_mapping.get(dialect, column.type)
-    try:
-        codec = codec_of(column_type, _max_bytes(column, column_type, dialect))
-    except Unsupported as unsupported:
-        raise refusal(column, *unsupported.args) from None
-    if column.primary_key and codec.kind in ("float", "json"):
-        raise refusal(column, "is a key whose values have no exact equality", "Use an integer, a text or a UUID")
-    return Field(name, column, nullable(codec) if column.nullable else codec)
-
-
-def _check_defaults(model: type, name: str, column: Column[Any]) -> None:
-    if column is column.table.autoincrement_column or column.identity is not None:
-        raise refusal(column, "is numbered by the database", f"Add autoincrement=False. {_SET_IT}")
-    if column.onupdate is not None or column.server_onupdate is not None:
-        raise refusal(column, "changes at every write", _SET_IT)
-    if column.default is not None and _default_of(column) is None:
-        raise refusal(column, "has a default that is not a constant", _SET_IT)
-    if column.server_default is not None and column.default is None:
-        raise refusal(column, "has a default that only the database knows", f"Add a constant `default`. {_SET_IT}")
-
-    declared = getattr(model, "__dataclass_fields__", {}).get(name)
-    if declared is not None and declared.default_factory not in (dataclasses.MISSING, *_EMPTY_FACTORIES):
-        raise refusal(column, "has a default_factory", _SET_IT)
-
-
-def _default_of(column: Column[Any]) -> Callable[[], object] | None:
-    """Return a function that gives the column's default, if that is a constant. No two rows share a list."""
-    default = column.default
-    if not isinstance(default, ColumnDefault):
-        return None
-    if default.is_scalar:
-        is_mutable = isinstance(default.arg, list | dict | tuple | bytearray)
-        return partial(deepcopy, default.arg) if is_mutable else lambda: default.arg
-    factory = getattr(default.arg, "__wrapped__", None)
-    return factory if default.is_callable and factory in _EMPTY_FACTORIES else None
+def _field(name: str, column: Column[Any], dialect: str) -> Field:
+    base = columns.base_of(column.type, dialect)
+    codec = columns.codec_of(base, _max_bytes(column, base, dialect))
+    is_exact = codec.kind != columns.OPAQUE and not columns.is_converted(column.type, dialect)
+    return Field(name, column, base, columns.nullable(codec) if column.nullable else codec, is_exact)
 
 
 def _max_bytes(column: Column[Any], column_type: types.TypeEngine[Any], dialect: str) -> float:

@@ -1,5 +1,6 @@
 """Recognises the changes that a constraint or a trigger has refused."""
 
+import re
 import sqlite3
 from collections import Counter
 from collections.abc import Sequence
@@ -7,7 +8,7 @@ from contextlib import closing
 from typing import Any
 
 from sqlalchemy import Connection
-from sqlalchemy.exc import DBAPIError, IntegrityError
+from sqlalchemy.exc import DataError, DBAPIError, IntegrityError
 
 from totalorder.errors import EventRejected
 
@@ -15,13 +16,31 @@ _RAISED_BY_TRIGGER = "P0001"
 _MYSQL_VIOLATIONS = (1644, 3819, 4025)
 """A trigger's SIGNAL, and a CHECK in MySQL and in MariaDB. Drivers do not report these as an IntegrityError."""
 _MISSING_VALUES = ("23502", 1048, 1364, "SQLITE_CONSTRAINT_NOTNULL")
+_MYSQL_BAD_VALUES = (1242, 1365, 1690)
+_BLAMED = "A value of the event has caused it"
+_CONSTRAINT = re.compile(r"""^(?:UNIQUE|CHECK) constraint failed: (.+)|for key '([^']+)'"\)$|CONSTRAINT `([^`]+)`""")
+"""The messages of SQLite and MariaDB."""
 _OTHER_TYPES = (20, 3091)
 """SQLITE_MISMATCH and SQLITE_CONSTRAINT_DATATYPE, which Python has no name for: a column has another type."""
 
 
-def refused() -> EventRejected:
-    """Return the rejection for a violation. It omits the database's message, which differs between replicas."""
-    return EventRejected("A constraint or a trigger has refused the event's changes", kind="ConstraintViolated")
+def refused(error: BaseException | None = None) -> EventRejected:
+    """Return the rejection for a violation. It omits the database's message, which may quote a row."""
+    cause: Any = getattr(error, "orig", None)
+    first = next(iter(getattr(cause, "args", ())), None)
+    name = first.get("n") if isinstance(first, dict) else getattr(getattr(cause, "diag", None), "constraint_name", None)
+    if not hasattr(cause, "diag") and not name and (found := _CONSTRAINT.search(str(cause))):
+        name = next(filter(None, found.groups()))
+
+    what = f"The constraint {name:.200}" if name else "A constraint or a trigger"
+    return EventRejected(f"{what} has refused the event's changes", kind="ConstraintViolated")
+
+
+def blame_values(error: DBAPIError) -> None:
+    """Count an error of a handler's own statement as a violation if its values have caused it, as in an overflow."""
+    state, number, _ = _codes_of(error.orig)
+    if isinstance(error, DataError) or str(state).startswith(("21", "22")) or number in _MYSQL_BAD_VALUES:
+        error.add_note(_BLAMED)
 
 
 def could_commit(connection: Connection) -> bool:
@@ -54,6 +73,8 @@ def is_violation(error: BaseException) -> bool:
     """
     if not isinstance(error, DBAPIError):
         return False
+    if _BLAMED in getattr(error, "__notes__", ()):
+        return True
     codes = _codes_of(error.orig)
     if any(code in _MISSING_VALUES for code in codes):
         return False

@@ -16,10 +16,8 @@ from typing import Any, NamedTuple
 
 from sqlalchemy import Connection, NestedTransaction
 
-from totalorder.errors import Error
-from totalorder.service.rows import queries, statements
-from totalorder.service.rows.catalog import Rules
-from totalorder.service.rows.queries import Query
+from totalorder.service.rows import statements
+from totalorder.service.rows.catalog import Constraints
 from totalorder.service.rows.tables import Stored, Table
 
 MAX_BYTES = 16 << 20
@@ -35,11 +33,11 @@ _MAX_SAVEPOINTS = 48
 class Rows:
     """The part of a workspace for one table."""
 
-    __slots__ = ("known", "merged", "rules", "table")
+    __slots__ = ("constraints", "known", "merged", "table")
 
-    def __init__(self, table: Table, rules: Rules) -> None:
+    def __init__(self, table: Table, constraints: Constraints) -> None:
         self.table = table
-        self.rules = rules
+        self.constraints = constraints
         self.known: dict[Any, Stored | None] = {}
         """The current row of each key that was loaded or changed, or None if there is none."""
         self.merged: dict[Any, Stored | None] = {}
@@ -60,25 +58,37 @@ class _Step(NamedTuple):
 class Workspace:
     """Any method that uses the connection may raise the database's error. The transaction must then roll back."""
 
-    def __init__(self, connection: Connection, rules: Mapping[Table, Rules]) -> None:
+    def __init__(self, connection: Connection, models: Mapping[Table, Constraints], own: Iterable[Table]) -> None:
+        """`own` are the service's tables. Their changes are kept out of the savepoints of handlers."""
         self._connection = connection
         self._early: Future[None] | None = None
         """A write in another thread, which has the connection until it ends."""
-        self.by_model = {table.model: Rows(table, own) for table, own in rules.items()}
-        self.by_class = self.by_model | {rows.table.row_class: rows for rows in self.by_model.values()}
-        """The same by model, and by the class of its plain rows."""
-        self.tables = {table.model: table for table in rules}
-        self.has_rules = any(own.is_checked for own in rules.values())
-        self.is_deferred = any(own.is_deferred for own in rules.values())
+        self.by_table = {table: Rows(table, Constraints()) for table in own}
+        self._own = list(self.by_table.values())
+        self.by_name: dict[str, Rows] = {}
+        """The application's tables."""
+        self.by_class = {rows.table.model: rows for rows in self._own if rows.table.row_class is not None}
+        """The tables that have plain rows, by their model and by the class of those rows."""
+        self.has_constraints = False
+        self.is_deferred = False
+        for table, constraints in models.items():
+            self.include(table, constraints)
+
         self.must_commit = False
         """Whether the transaction must end after the current event."""
         self.is_full = False
         """Whether a handler has needed a row beyond MAX_BYTES."""
-        self.is_stale = False
-        """Whether the database may have changed rows that the current handler holds."""
         self._bytes = 0
         self._steps: list[_Step] = []
         self._savepoints = 0
+
+    def include(self, table: Table, constraints: Constraints) -> None:
+        """Add one of the application's tables."""
+        self.by_table[table] = self.by_name[table.name] = rows = Rows(table, constraints)
+        if table.row_class is not None:
+            self.by_class[table.model] = self.by_class[table.row_class] = rows
+        self.has_constraints |= constraints.is_checked
+        self.is_deferred |= constraints.is_deferred
 
     @property
     def connection(self) -> Connection:
@@ -97,15 +107,6 @@ class Workspace:
             wait([self._early])
 
     # --- reading ------------------------------------------------------------------------------------------------------
-
-    def rows_of(self, model: Any) -> Rows:
-        """Return the part of a model that `by_class` lacks. Only a test's workspace has one."""
-        name = getattr(model, "__name__", type(model).__name__)
-        raise Error(f"{name} is not among the service's models", remedy="Add it to `models`")
-
-    def prepare(self, statement: object) -> Query:
-        """See `queries.prepare`."""
-        return queries.prepare(statement, self.tables)
 
     def load(self, rows: Rows, keys: Iterable[Any]) -> None:
         """Make the keys known."""
@@ -141,14 +142,11 @@ class Workspace:
         known.update(missing)
         try:
             if possible := _possible(table, list(missing)):
-                self._remember(rows, self._select(table, possible))
+                self._remember(rows, statements.load(self.connection, table, possible))
         except BaseException:
             for key in missing:
                 del known[key]
             raise
-
-    def _select(self, table: Table, keys: Sequence[Any]) -> list[Stored]:
-        return statements.load(self.connection, table, keys)
 
     def _remember(self, rows: Rows, found: Sequence[Stored]) -> list[Any]:
         keys = list(map(rows.table.key_of, found))
@@ -157,12 +155,9 @@ class Workspace:
             self._bytes += sum(map(len, filter(None, map(itemgetter(name), found))))
         return keys
 
-    def query(self, query: Query) -> Sequence[Any]:
-        """Return a query's records, or the keys if it selects whole rows. Call `flush` first."""
-        records = self.connection.execute(query.statement).all()
-        if query.table is None:
-            return records
-        keys = self._remember(self.by_model[query.table.model], query.table.loaded(records))
+    def remember(self, rows: Rows, records: Iterable[Sequence[Any]]) -> list[Any]:
+        """Make the whole rows of a query known, and return their keys."""
+        keys = self._remember(rows, rows.table.loaded(records))
         self._check_room()
         return keys
 
@@ -170,7 +165,7 @@ class Workspace:
 
     def apply(self, changes: Sequence[Change]) -> None:
         """Take over the changes of one event, each of which has a different key."""
-        if self.has_rules:
+        if self.has_constraints:
             self._apply_checked(changes)
             return
         for rows, key, before, after in changes:
@@ -178,48 +173,54 @@ class Workspace:
             rows.merged.setdefault(key, before)
 
     def _apply_checked(self, changes: Sequence[Change]) -> None:
-        has_effects = self.is_stale or any(rows.rules.has_effects for rows, *_ in changes)
+        has_effects = any(rows.constraints.has_effects for rows, *_ in changes)
         if has_effects:
-            self.flush()
+            self.flush_models()
 
         for rows, key, before, after in sorted(changes, key=_write_order):
             rows.known[key] = after
             step = _step(rows.table, before, after)
-            rules = rows.rules
-            is_checked = not rules.checked_names.isdisjoint(step.names) if before and after else rules.is_checked
-            if is_checked or has_effects:
+            own = rows.constraints
+            is_checked = not own.checked_names.isdisjoint(step.names) if before and after else own.is_checked
+            if is_checked or (has_effects and rows not in self._own):
                 self._steps.append(step)
-                self.must_commit |= rules.is_deferred
+                self.must_commit |= own.is_deferred
                 if after is None:
                     rows.merged.pop(key, None)
             else:
                 rows.merged.setdefault(key, before)
 
         if has_effects:
-            self.flush()
-            self.forget()
+            self.flush_models()
+            self.forget_models()
 
     def put(self, rows: Rows, key: Any, row: Stored | None) -> None:
-        """Change a known key of a table without rules."""
+        """Change a known key of a table without constraints."""
         rows.merged.setdefault(key, rows.known[key])
         rows.known[key] = row
 
-    def forget(self) -> None:
-        """Drop the loaded rows, to make room or because the database has changed them. Call `flush` first."""
+    def forget_models(self) -> None:
+        """Drop the application's loaded rows, to make room or because the database has changed them. Flush first."""
         self._bytes = 0
         self.is_full = False
-        for rows in self.by_model.values():
+        for rows in self.by_name.values():
             rows.known.clear()
 
     # --- writing ------------------------------------------------------------------------------------------------------
 
     def flush(self) -> None:
         """Write all changes."""
+        self.flush_models()
+        for rows in self._own:
+            self._write_merged(rows)
+
+    def flush_models(self) -> None:
+        """Write the changes of the application's tables."""
         steps, self._steps = self._steps, []
         for (table, action, names), run in groupby(steps, lambda step: (step.table, step.action, step.names)):
             statements.write(self.connection, table, action, names, [step.row for step in run], in_order=True)
 
-        for rows in self.by_model.values():
+        for rows in self.by_name.values():
             if rows.merged:
                 self._write_merged(rows)
         self._await_early()
@@ -228,7 +229,7 @@ class Workspace:
         """Start to insert the merged new rows, so that PostgreSQL works while the next handlers run."""
         if self._connection.dialect.name != "postgresql" or (self._early is not None and not self._early.done()):
             return
-        rows = max(self.by_model.values(), key=lambda rows: len(rows.merged))
+        rows = max(self.by_table.values(), key=lambda rows: len(rows.merged))
         new = {key: row for key, before in rows.merged.items() if before is None and (row := rows.known[key])}
         if len(new) < _MIN_EARLY_ROWS:
             return
@@ -260,27 +261,33 @@ class Workspace:
                 names = table.value_names if action == "update" else ()
                 statements.write(self.connection, table, action, names, changed, in_order=False)
 
-    def savepoint(self) -> NestedTransaction:
-        """Write all changes, and return a point to which `undo` can return."""
-        self.flush()
+    def name_savepoint(self) -> str:
+        """Count a savepoint, and return a name for it."""
         self._savepoints += 1
         self.must_commit |= self._savepoints >= _MAX_SAVEPOINTS
+        return f"totalorder_{self._savepoints}"
+
+    def savepoint(self) -> NestedTransaction:
+        """Write the application's changes, and return a point to which `undo` can return."""
+        self.flush_models()
+        self.name_savepoint()
         return self.connection.begin_nested()
 
-    def undo(self, savepoint: NestedTransaction) -> None:
-        """Drop all changes since a savepoint."""
+    def undo(self, savepoint: NestedTransaction, *, with_own: bool = False) -> None:
+        """Drop the changes since a savepoint. `with_own` covers the service's tables, and needs an earlier `flush`."""
         savepoint.rollback()
         self._steps.clear()
-        for rows in self.by_model.values():
+        for rows in (self.by_table if with_own else self.by_name).values():
             rows.merged.clear()
-        self.forget()
+            rows.known.clear()
+        self.forget_models()
 
 
 @lru_cache(1_024)
 def _large_names(table: Table) -> list[str]:
     """Return the attributes whose stored values may be large. Each is a text or bytes."""
     sized = [field for field in table.fields if field.codec.kind in ("text", "binary", "json")]
-    lengths = {field.name: getattr(field.column.type, "length", None) for field in sized}
+    lengths = {field.name: getattr(field.type, "length", None) for field in sized}
     return [name for name, length in lengths.items() if length is None or length > _SMALL_CHARS]
 
 

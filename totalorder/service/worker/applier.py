@@ -15,19 +15,20 @@ import logging
 import time
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 from totalorder.errors import Error, EventRejected, StoreUnavailable
-from totalorder.service.batch import Batch, EventFailed, Facts
+from totalorder.service.batches.calls import EventFailed, Facts, StartAgain
+from totalorder.service.batches.messages import MessageBatch
+from totalorder.service.batches.payloads import comparison_in
 from totalorder.service.comparison.replica import Comparer
 from totalorder.service.kept import count_kept
 from totalorder.service.log import LOG, log_failure
-from totalorder.service.messages import MessageBatch, comparison_in
 from totalorder.service.program import Program
-from totalorder.service.rows.catalog import Rules, SchemaBehind
+from totalorder.service.rows.catalog import EXACT_VALUES, Constraints, SchemaBehind, needs_exact_values
 from totalorder.service.rows.tables import Stored, Table
-from totalorder.service.rows.violations import is_violation
+from totalorder.service.rows.violations import is_violation, refused
 from totalorder.service.rows.workspace import Workspace
 from totalorder.service.worker.chore import MustWait, NeedsRelease
 from totalorder.service.worker.chores import Chores
@@ -47,7 +48,7 @@ from totalorder.subscriber.handlers.watch import HandlerWatch
 from totalorder.subscriber.positions.failures import Cause, cause_of
 
 _BACKOFF = Retry(first_s=0.05, most_s=5.0)
-_RULES_S = 30.0
+_SCHEMA_S = 30.0
 """How often a busy replica reads the schema again. It also does so after each failure."""
 YIELD_S = 60.0
 """After this long at one event, the process lets a standby try. A rolling deploy of the fix would otherwise wait."""
@@ -65,7 +66,7 @@ class _Attempts:
 
     began: float
     holds: int = 0
-    refusals: int = 0
+    refusals: list[EventRejected] = field(default_factory=list)
     is_local: bool = False
     """Whether another replica has committed the event that this database refuses."""
 
@@ -105,8 +106,9 @@ class Applier:
         with database.engine.connect() as connection:
             self.kept = count_kept(connection, database.own.kept)
         self._batch_size = program.settings.batch_size
-        self._rules: dict[Table, Rules] = {}
-        self._rules_due_at = 0.0
+        self._constraints: dict[Table, Constraints] = {}
+        self._needs_exact_values = False
+        self._schema_due_at = 0.0
         self._current: Event | None = None
         """The oldest unfinished event. Other threads read it."""
 
@@ -177,11 +179,14 @@ class Applier:
         opened: Any = self._store.transaction(is_async=False)
         connection, is_kept = opened.connection, False
         try:
-            if time.monotonic() >= self._rules_due_at:
-                self._rules = self._database.read_rules(connection)
-                self._rules_due_at = time.monotonic() + _RULES_S
+            if time.monotonic() >= self._schema_due_at:
+                self._constraints = self._database.read_constraints(connection)
+                self._needs_exact_values = needs_exact_values(connection)
+                self._schema_due_at = time.monotonic() + _SCHEMA_S
+            if self._needs_exact_values:
+                connection.exec_driver_sql(EXACT_VALUES)
 
-            workspace = Workspace(connection, self._rules)
+            workspace = Workspace(connection, self._constraints, self._database.own.all)
             next_tick_ms = None if self._chores.next_tick is None else self._chores.next_tick.time_ms
             batch = MessageBatch(self._program, workspace, events, facts, self._limits.timers, next_tick_ms)
             database_errors: tuple[type[Exception], ...] = (*self._store.failures, StoreUnavailable, CommitUnknown)
@@ -219,7 +224,7 @@ class Applier:
                 raise
             raise CommitUnknown(f"{self._store} has not confirmed a commit: {describe_error(error)}") from error
 
-    def _note_committed(self, applied: EventBatch[Event], batch: Batch) -> None:
+    def _note_committed(self, applied: EventBatch[Event], batch: MessageBatch) -> None:
         source = self._host.source
         self._hold.end()
         self._chores.note_committed(batch)
@@ -256,19 +261,21 @@ class Applier:
 
     def _recover(self, error: Exception, events: EventBatch[Event], attempts: _Attempts) -> bool:
         """Prepare the next attempt. Returns False if the subscriber must end instead."""
+        if isinstance(error, StartAgain):
+            return True
         if not is_violation(error):
-            self._rules_due_at = 0.0
+            self._schema_due_at = 0.0
         if self._narrow(error, len(events)):
             return True
         if isinstance(error, EventFailed) and isinstance(error.__cause__, NeedsRelease):
             error = error.__cause__
         if isinstance(error, EventFailed) and self._fails_alone(error, events):
             return True
-        if is_violation(error) and attempts.refusals < _MAX_REFUSALS:
+        if is_violation(error) and len(attempts.refusals) < _MAX_REFUSALS:
             self._note_refusal(error, events, attempts)
             return True
 
-        attempts.refusals = 0
+        attempts.refusals.clear()
         attempts.is_local = False
         attempts.holds += 1
         if not self._wait(error, attempts.holds):
@@ -310,7 +317,7 @@ class Applier:
         log_failure(logging.INFO, f"the database has refused {event_label(self._current)}", error)
         self._gate.note_doubt(self._gate.failure_at(events))
         attempts.is_local = not self._gate.is_shared()
-        attempts.refusals += 1
+        attempts.refusals.append(refused(error))
 
     def _wait(self, error: Exception, failures: int) -> bool:
         """Report a failure, and wait until the next attempt. Returns False if the subscriber has stopped."""

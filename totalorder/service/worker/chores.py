@@ -4,7 +4,7 @@ from contextlib import ExitStack, closing
 
 from sqlalchemy import func, select
 
-from totalorder.service.batch import Batch
+from totalorder.service.batches.messages import MessageBatch
 from totalorder.service.history.log import History
 from totalorder.service.own_tables import FIRST_OUTPUT_MS, LAST_OUTPUT
 from totalorder.service.program import Program
@@ -65,9 +65,9 @@ class Chores:
             self._started.callback(chore.close)
             self._started.enter_context(self._clients.repeating(chore.step))
 
-    def note_committed(self, batch: Batch) -> None:
+    def note_committed(self, batch: MessageBatch) -> None:
         """Note a transaction's timers and outputs."""
-        if batch.timers.is_used:
+        if batch.calls.timers.is_used:
             self._ticker.note_due(batch.next_due_ms)
         if batch.expiry_ms is not None:
             self._ticker.note_expiry(batch.expiry_ms)

@@ -1,7 +1,7 @@
 """A replica's database: its engine and its tables."""
 
 import sqlite3
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from sqlalchemy import URL, Connection, Engine, create_engine, event, inspect, make_url, select, text
 from sqlalchemy.exc import ArgumentError, SQLAlchemyError
@@ -10,9 +10,10 @@ from sqlalchemy.orm import Session
 from totalorder.errors import EnvironmentProblem, SettingsError, StoreUnavailable
 from totalorder.service.own_tables import OwnTables
 from totalorder.service.rows import catalog
-from totalorder.service.rows.catalog import Rules
+from totalorder.service.rows.catalog import Constraints
 from totalorder.service.rows.columns import WrongType
-from totalorder.service.rows.tables import Table, models_of
+from totalorder.service.rows.models import Models
+from totalorder.service.rows.tables import Table
 from totalorder.service.settings import Settings
 from totalorder.service.wholeness import check_whole
 from totalorder.subscriber.event import describe_error
@@ -27,7 +28,10 @@ class Database:
         SettingsError: The database or a model is unsuitable.
     """
 
-    def __init__(self, given: str | URL | Engine, settings: Settings, models: object, *, create_tables: bool) -> None:
+    def __init__(
+        self, given: str | URL | Engine, settings: Settings, models: object, *, create_tables: bool, **options: Any
+    ) -> None:
+        """`options` are those of Models."""
         self.owns_engine = not isinstance(given, Engine)
         self.engine = given if isinstance(given, Engine) else _engine_for(given)
         dialect = self.engine.dialect
@@ -38,11 +42,15 @@ class Database:
                 f"A service needs a blocking driver, not {dialect.driver}",
                 remedy="It works in its own threads. Use a URL such as postgresql+psycopg://… or sqlite:///…",
             )
+        if self.engine.get_execution_options().get("schema_translate_map"):
+            remedy = "Name the schema in the models, or set the connection's search_path"
+            raise SettingsError("A service cannot use an Engine with a schema_translate_map", remedy=remedy)
 
         self._service = settings.name
         self._creates_tables = create_tables
-        self.tables = [Table(model, dialect.name) for model in models_of(models)]
-        self.own = OwnTables(settings.name, dialect.name, has_outbox=bool(settings.outputs))
+        self.models = Models(models, dialect.name, **options)
+        self.tables = list(self.models.tables.values())
+        self.own = OwnTables(settings.name, dialect.name, has_outbox=bool(settings.outputs), models=self.tables)
 
     def replicas(self, connection: Connection) -> list[tuple[str, str]]:
         """Return the domain and the id of each position of this service that the database has."""
@@ -89,10 +97,10 @@ class Database:
     def get(self, model: type[Row], key: object) -> Row | None:
         """Return a committed row. Raises StoreUnavailable."""
         table = next((table for table in (*self.tables, *self.own.all) if table.model is model), None)
-        if table is None:
+        if table is None and model not in self.models.by_class:
             raise SettingsError(f"{model!r:.100} is not among the service's models", remedy="Add it to `models`")
         try:
-            if (key := table.key_from(key)) is None:
+            if table is not None and table.is_exact and (key := table.key_from(key)) is None:
                 return None
         except WrongType as error:
             raise SettingsError(error.what, remedy="Pass a key of the column's type") from None
@@ -101,12 +109,12 @@ class Database:
             with Session(self.engine) as session:
                 return session.get(model, key)
         except (SQLAlchemyError, OSError) as error:
-            what = f"The table {table.name} cannot be read: {describe_error(getattr(error, 'orig', error))}"
+            what = f"{model.__name__} cannot be read: {describe_error(getattr(error, 'orig', error))}"
             raise StoreUnavailable(what, remedy="Try again when the database is available") from error
 
-    def read_rules(self, connection: Connection) -> dict[Table, Rules]:
-        """See `catalog.read_rules`."""
-        return catalog.read_rules(connection, self.tables) | dict.fromkeys(self.own.all, Rules())
+    def read_constraints(self, connection: Connection) -> dict[Table, Constraints]:
+        """See `catalog.read_constraints`."""
+        return catalog.read_constraints(connection, self.tables)
 
 
 def _engine_for(given: str | URL) -> Engine:

@@ -11,7 +11,8 @@ from sqlalchemy.exc import SQLAlchemyError
 
 from totalorder.errors import ReplicaDiffers
 from totalorder.service import kept
-from totalorder.service.batch import Batch, Facts
+from totalorder.service.batches.batch import Batch
+from totalorder.service.batches.calls import Facts
 from totalorder.service.history import start
 from totalorder.service.history.agreement import Mismatch
 from totalorder.service.history.disputes import Loss
@@ -74,6 +75,7 @@ class HistoryGate:
         self._database = database
         self._is_stopped = is_stopped
         self.topics = begun.topics
+        self._first_id = begun.origin.first_id
 
         self.is_caught_up = False
         self._is_exempt = False
@@ -132,7 +134,13 @@ class HistoryGate:
             count = self._await_admission(keys, events.topic[0])
 
         verdicts = kept.kinds_by_id(self.verdicts())
-        facts = Facts(topics=self.topics, keys=keys[:count], verdicts=verdicts, old_before_ms=self._old_before_ms)
+        facts = Facts(
+            topics=self.topics,
+            keys=keys[:count],
+            verdicts=verdicts,
+            old_before_ms=self._old_before_ms,
+            first_id=self._first_id,
+        )
         return events if count == len(events) else events.split(count)[0], facts
 
     def _old_count(self, events: EventBatch[Event]) -> int:

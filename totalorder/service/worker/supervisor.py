@@ -333,7 +333,7 @@ class Worker:
             self._database.check_outbox(connection)
         with self._database.engine.connect() as connection:
             try:
-                self._database.read_rules(connection)
+                self._database.read_constraints(connection)
             except SchemaBehind as behind:
                 LOG.warning("replica %r cannot apply events yet: %s", self._settings.id, behind)
 

@@ -17,8 +17,8 @@ from totalorder.service.rows.workspace import Workspace
 _MAX_GUESSES = 8
 """For one topic. It bounds the rows that a field which matched by chance can make a batch load."""
 _MAX_FIELDS = 100
-Guess = tuple[type, tuple[str, ...]]
-"""A model, and the payload's field for each column of its key."""
+Guess = tuple[Table, tuple[str, ...]]
+"""A table, and the payload's field for each column of its key."""
 
 
 class Prefetcher:
@@ -40,20 +40,20 @@ class Prefetcher:
         if any(len(names) != 1 for names in matches):
             return False
 
-        guess = table.model, tuple(names[0] for names in matches)
+        guess = table, tuple(names[0] for names in matches)
         if is_new := guess not in guesses:
             guesses.append(guess)
         return is_new
 
     def load(self, workspace: Workspace, payloads: Mapping[str, Sequence[object]]) -> None:
         """Load the rows that the payloads of each topic probably need."""
-        keys: defaultdict[type, list[Any]] = defaultdict(list)
+        keys: defaultdict[Table, list[Any]] = defaultdict(list)
         for topic, own in payloads.items():
-            for model, names in self._guesses[topic] if own else ():
-                keys[model] += _keys(workspace.tables[model], names, own)
+            for table, names in self._guesses[topic] if own else ():
+                keys[table] += _keys(table, names, own)
 
-        for model, wanted in keys.items():
-            workspace.preload(workspace.by_model[model], wanted)
+        for table, wanted in keys.items():
+            workspace.preload(workspace.by_table[table], wanted)
 
 
 def _fields_of(payload: object) -> Mapping[str, Any]:

@@ -1,0 +1,206 @@
+"""The Session of one event. It is the application's own class, with values from the order and the batch's rows."""
+
+from collections.abc import Iterable
+from functools import cache
+from typing import Any
+
+from sqlalchemy import Connection, event, inspect
+from sqlalchemy.orm import (
+    LoaderCallableStatus,
+    Mapper,
+    PassiveFlag,
+    Session,
+    make_transient_to_detached,
+    unitofwork,
+)
+from sqlalchemy.orm.attributes import flag_modified
+
+from totalorder.service.rows.columns import WrongType
+from totalorder.service.rows.models import Model, Models, is_from_factory
+from totalorder.service.rows.tables import Table
+from totalorder.service.state import STATE, State
+
+_SAVE_ALL, _DELETE_ALL = (
+    getattr(unitofwork, name, None) or getattr(unitofwork, f"_{name}") for name in ("SaveUpdateAll", "DeleteAll")
+)
+
+
+def new_session(models: Models, kind: type[Session] | None, state: State, connection: Connection) -> "EventSession":
+    """Return a Session. `kind` is the class that the handler takes, or None if it takes a State."""
+    maker = models.maker
+    session: EventSession = _class_of(maker.class_, kind or Session)(**maker.kw | {"bind": None, "binds": None})
+    session.info[STATE] = state
+    session._event = _Event(models, state, connection, is_plain=kind is None)
+    return session
+
+
+@cache
+def _class_of(made: type[Session], wanted: type[Session]) -> type:
+    own = type(wanted.__name__, (EventSession, made) if issubclass(made, wanted) else (EventSession, wanted, made), {})
+    event.listen(own, "transient_to_pending", lambda session, row: session._event.note_new(row))
+    event.listen(own, "loaded_as_persistent", lambda session, row: session._event.watch(row))
+    event.listen(own, "before_flush", lambda session, flush, _: session._event.prepare(session, flush))
+    event.listen(own, "after_flush_postexec", lambda session, _: session._event.refresh(session))
+    return own
+
+
+class EventSession(Session):
+    """Its only attribute is `_event`, so that it hides none of the application's."""
+
+    _event: "_Event"
+
+    def get_bind(self, mapper: Any = None, *_: Any, **__: Any) -> Connection:
+        """See Session."""
+        if mapper is not None:
+            self._event.models.of(inspect(mapper).class_)
+        return self._event.connection
+
+    def get(self, *arguments: Any, **keywords: Any) -> Any:
+        """See Session."""
+        self._event.has_options = bool(keywords.get("options"))
+        try:
+            return super().get(*arguments, **keywords)
+        finally:
+            self._event.has_options = False
+
+    def flush(self, objects: Any = None) -> None:
+        """See Session."""
+        self._event.flag_json()
+        super().flush(objects)
+
+    def _identity_lookup(self, mapper: Mapper[Any], primary_key_identity: Any, *arguments: Any, **keywords: Any) -> Any:
+        """`get` and a many-to-one relationship look here before they send a SELECT."""
+        found = super()._identity_lookup(mapper, primary_key_identity, *arguments, **keywords)
+        passive = keywords.get("passive", PassiveFlag.PASSIVE_OFF)
+        parent = keywords.get("lazy_loaded_from")
+        own = self._event
+        may_load = passive & PassiveFlag.SQL_OK and passive & PassiveFlag.RELATED_OBJECT_OK
+        if found is not None or not may_load or own.has_options or (parent is not None and parent.load_options):
+            return found
+
+        model = own.models.of(mapper.class_)
+        table = model.table
+        if table is None or not model.is_built or own.models.has_listeners or self._flushing:
+            return None
+        if (key := _exact_key(table, primary_key_identity)) is None:
+            return None
+
+        if self.autoflush and not passive & PassiveFlag.NO_AUTOFLUSH and (parent is None or parent.key is not None):
+            self.flush()
+            if (found := super()._identity_lookup(mapper, primary_key_identity, *arguments, **keywords)) is not None:
+                return found
+        return self._build(model, table, key)
+
+    def _build(self, model: Model, table: Table, key: Any) -> Any:
+        if (stored := self._event.state._stored(table, key)) is None:
+            return LoaderCallableStatus.PASSIVE_CLASS_MISMATCH  # both callers then return None
+
+        row = model.mapper.class_manager.new_instance()
+        row.__dict__.update(table.shown(stored))
+        make_transient_to_detached(row)
+        self.add(row)
+        self._event.watch(row)
+        return row
+
+
+def _exact_key(table: Table, identity: Any) -> Any:
+    """Return the key of an identity, or None if the database would have to convert it."""
+    given = identity[0] if table.key_name else tuple(identity)
+    if type(given) is table.key_type:
+        return given
+    try:
+        key = table.key_from(given)
+    except WrongType:
+        return None
+    return key if key == given else None
+
+
+class _Event:
+    """What a Session needs of its event. `is_plain` asks for the behaviour of plain rows, where that differs."""
+
+    def __init__(self, models: Models, state: State, connection: Connection, *, is_plain: bool) -> None:
+        self.models = models
+        self.state = state
+        self.connection = connection
+        self.has_options = False
+        self._is_plain = is_plain
+        self._replaced: dict[int, tuple[object, object]] = {}
+        """Each value of a `default_factory`, and what has replaced it, by the first one's identity."""
+        self._rows: dict[int, Any] = {}
+        """A Session's own references are weak, so the collector would decide when a row is loaded again."""
+        self._watched: dict[int, tuple[Any, dict[str, str]]] = {}
+        """The rows with JSON, and its text."""
+        self._flushed: list[Any] = []
+
+    def note_new(self, row: Any) -> None:
+        model = self.models.of(type(row))
+        values = row.__dict__
+        for name, make in () if id(row) in self._rows else model.factories.items():
+            if name in values and is_from_factory(row, name):
+                old = values[name]
+                values[name] = make(self.state)
+                self._replaced[id(old)] = old, values[name]
+        self.watch(row)
+
+    def complete(self, row: Any) -> None:
+        """Give a new row its defaults. SQLAlchemy would not learn of those that only its INSERT gets."""
+        values = row.__dict__
+        for name, table, field in self.models.of(type(row)).columns:
+            if field in table.numbered:
+                values[name] = self.state._number(table, field, values.get(name))
+            elif values.get(name) is None and (make := table.defaults.get(field.name)) is not None:
+                is_json_null = name in values and field.column.type.should_evaluate_none and not self._is_plain
+                values[name] = None if is_json_null else make(self.state)
+
+    def prepare(self, session: Session, flush: Any) -> None:
+        new, dirty = list(session.new), list(session.dirty)
+        self._flushed = dirty + new
+        for row in self._flushed if self._replaced else ():
+            self._translate(row)
+        for row in new:
+            self.complete(row)
+        if self.models.unrelated:
+            self._order(flush, [*self._flushed, *session.deleted])
+
+    def _translate(self, row: Any) -> None:
+        """The handler may have copied a value of a `default_factory` before that was replaced."""
+        for name, _, _ in self.models.of(type(row)).columns:
+            if (pair := self._replaced.get(id(row.__dict__.get(name)))) is not None:
+                row.__dict__[name] = pair[1]
+
+    def _order(self, flush: Any, rows: Iterable[Any]) -> None:
+        """Write parents first, and delete them last. A flush does that only for those with a relationship."""
+        mappers = {inspect(row).mapper.base_mapper for row in rows}
+        for parent, child in self.models.unrelated:
+            if parent in mappers and child in mappers:
+                flush.dependencies.add((_SAVE_ALL(flush, parent), _SAVE_ALL(flush, child)))
+                flush.dependencies.add((_SAVE_ALL(flush, child), _DELETE_ALL(flush, parent)))
+                flush.dependencies.add((_DELETE_ALL(flush, child), _DELETE_ALL(flush, parent)))
+
+    def refresh(self, session: Session) -> None:
+        """Show the rows of a flush what it has written."""
+        for row in self._flushed:
+            model = self.models.of(type(row))
+            if (table := model.table) is not None and table.is_exact and self._is_plain:
+                key = _exact_key(table, inspect(row).identity or (None,))
+                if stored := self.state._run.workspace.by_table[table].known.get(key):
+                    row.__dict__.update(table.unshown(stored))
+                    continue
+            names = [name for name, table, field in model.columns if field.name in table.updates]
+            if names and row in session:
+                session.expire(row, names)
+        self._flushed = []
+
+    # --- rows, and JSON that is changed in place ----------------------------------------------------------------------
+
+    def watch(self, row: Any) -> None:
+        self._rows[id(row)] = row
+        if self._is_plain and (names := self.models.of(type(row)).json_names):
+            self._watched[id(row)] = row, {name: repr(row.__dict__[name]) for name in names if name in row.__dict__}
+
+    def flag_json(self) -> None:
+        for row, texts in self._watched.values():
+            for name in self.models.of(type(row)).json_names:
+                if name in row.__dict__ and (text := repr(row.__dict__[name])) != texts.get(name):
+                    texts[name] = text
+                    flag_modified(row, name)
