@@ -14,7 +14,6 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, MappedAsDataclass, mapped_co
 
 import totalorder as to
 
-
 COLUMNS = {
     "neither the time nor a UUID": lambda: sa.Column(sa.Text, default=secrets.token_hex),
     "a default that varies": lambda: sa.Column(sa.Date, default=lambda: datetime.now(UTC).date() + timedelta(days=3)),
