@@ -6,6 +6,7 @@ crashes, takeovers, the machine or the date.
 | Module | Job |
 |---|---|
 | `service`, `settings` | The public `Service`: its arguments, lifespan, `submit` and `sync` |
+| `background`, `blocking` | A worker in a thread that survives forks, and the calls for code without asyncio |
 | `worker/` | The threads of one process: restarts, transactions, publishing, ticks, outputs and waiting callers |
 | `program` | What the application's code declares: handlers, timers, outputs and rules |
 | `batch`, `prefetch` | Apply a batch's events in memory, and guess which rows they need |

@@ -2,7 +2,6 @@
 
 import asyncio
 import json
-import logging
 import math
 import signal
 import sys
@@ -19,7 +18,6 @@ from sqlalchemy import URL, Engine
 
 from totalorder.errors import (
     BrokerUnavailable,
-    Error,
     EventRejected,
     HandlerFailed,
     OutcomeUnknown,
@@ -30,10 +28,11 @@ from totalorder.errors import (
 )
 from totalorder.kafka.topic_names import check_topic_name
 from totalorder.monitoring.subscribers import SubscriberCollector
+from totalorder.service.background import PREPARE_S, SHUTDOWN_S, Background, run_logged
+from totalorder.service.blocking import Blocking
 from totalorder.service.handlers import Handler, source_version
 from totalorder.service.history.records import Topics
 from totalorder.service.kept import FAILED
-from totalorder.service.log import log_failure
 from totalorder.service.program import Program
 from totalorder.service.requests import Request, digest_of, outcome_of, value_digest_of
 from totalorder.service.rows.tables import Stored
@@ -54,8 +53,6 @@ from totalorder.subscriber.validation import check_deserializer, check_seconds
 
 F = TypeVar("F", bound=Callable[..., Any])
 Row = TypeVar("Row")
-_PREPARE_S, _SHUTDOWN_S = 10.0, 15.0
-"""How long a lifespan waits for the first check of the database, and for the worker's end."""
 
 
 class Service:
@@ -69,9 +66,9 @@ class Service:
             account.balance += payment.amount
             return account.balance
 
-    Start it with `lifespan` in an ASGI application, or with `run`. Any number of processes may do so for one database:
-    one applies the events, and the others stand by. All of them serve `submit` and `sync`. After an outage or a
-    takeover, the service starts again by itself. See docs/guides/services.md.
+    Start it with `lifespan` in an ASGI application, with `start` in a WSGI application, or with `run`. Any number of
+    processes may do so for one database: one applies the events, and the others stand by. All of them serve `submit`
+    and `sync`. After an outage or a takeover, the service starts again by itself. See docs/guides/services.md.
 
     Args:
         name: The service's name: 1 to 24 characters from a-z 0-9 _ -.
@@ -142,6 +139,7 @@ class Service:
         self._handlers: dict[str, Handler] = {}
         self._timers: dict[str, Handler] = {}
         self._worker: Worker | None = None
+        self._background = Background(self)
 
     def __repr__(self) -> str:
         return f"<Service {self._settings.id!r}>"
@@ -229,8 +227,10 @@ class Service:
         return self._worker is not None and not self._worker.is_stopping
 
     def _start(self) -> Worker:
+        self._background.check_process()
         if self._is_running:
-            raise StateError(f"{self!r} is already running", remedy="Call run() or enter its lifespan once")
+            remedy = "Call run() or enter its lifespan once, and before any blocking call"
+            raise StateError(f"{self!r} is already running", remedy=remedy)
         if not self._handlers:
             raise SettingsError(f"{self!r} has no handlers", remedy="Import the module that defines them first")
         version = self._settings.options.get("code_version")
@@ -258,8 +258,26 @@ class Service:
         with ended_by_signals(worker.stop, str, is_async=False) if signals else nullcontext():
             worker.run()
 
+    def start(self) -> None:
+        """Run the service in a thread until `stop` or the process's exit. It has no effect if the service is running.
+
+        It returns once the database was checked, without waiting for Kafka. A later error that no restart would fix is
+        logged, and every call then raises SubscriptionEnded.
+
+        The process may fork, as `gunicorn --preload` does. The worker stops before that, and starts again a second
+        later. A child starts its own at its first call, or when it reads `ready`.
+
+        Raises:
+            Error: The check has found an error that no restart would fix, such as SettingsError.
+        """
+        if (worker := self._background.start()) is not None:
+            worker.prepared.wait(PREPARE_S)
+            if isinstance(worker.failure, Exception):
+                raise worker.failure
+
     def stop(self) -> None:
         """Stop after the current transaction. Safe to call from a signal handler or another thread."""
+        self._background.note_stop()
         if self._worker is not None:
             self._worker.stop()
 
@@ -291,20 +309,23 @@ class Service:
         thread = threading.Thread(target=_work, args=(worker, loop, end_block), name="totalorder-service", daemon=True)
         thread.start()
         try:
-            await asyncio.to_thread(worker.prepared.wait, _PREPARE_S)
+            await asyncio.to_thread(worker.prepared.wait, PREPARE_S)
             if worker.failure is None:
                 is_inside = True
                 yield
         finally:
             is_inside = False
             worker.stop()
-            await asyncio.to_thread(thread.join, _SHUTDOWN_S)
+            await asyncio.to_thread(thread.join, SHUTDOWN_S)
             if isinstance(worker.failure, Exception):
                 raise worker.failure
 
     def _running_worker(self) -> Worker:
+        self._background.check_process()
+        self._background.resume()
         if self._worker is None:
-            raise StateError(f"{self!r} is not running", remedy="Pass its lifespan to the application, or call run()")
+            remedy = "Pass its lifespan to the application, or call start() or run()"
+            raise StateError(f"{self!r} is not running", remedy=remedy)
         if self._worker.is_stopping:
             raise self._worker.ended()
         self._worker.check_serving()
@@ -315,7 +336,13 @@ class Service:
     @property
     def ready(self) -> bool:
         """Whether the replica has caught up once, and is neither held nor different. It suits a readiness probe."""
+        self._background.resume()
         return self._worker is not None and self._worker.is_ready
+
+    @property
+    def blocking(self) -> Blocking:
+        """`submit`, `sync`, `get` and `result` for code without asyncio, as in `ledger.blocking.submit(...)`."""
+        return Blocking(self)
 
     async def sync(self, timeout_s: float = 20.0) -> None:
         """Wait until the database has every event that Kafka had acknowledged before this call, in any region.
@@ -452,14 +479,8 @@ async def _await_topic(worker: Worker, topic: str, timeout_s: float) -> None:
 
 
 def _work(worker: Worker, loop: asyncio.AbstractEventLoop, end_block: Callable[[], None]) -> None:
-    try:
-        worker.run()
-    except Exception as error:
-        log_failure(logging.ERROR, "the service has ended", error, has_trace=not isinstance(error, Error))
-        if not loop.is_closed():
-            loop.call_soon_threadsafe(end_block)
-    except BaseException:  # noqa: S110 - a MemoryDomain has simulated a crash
-        pass
+    if run_logged(worker) and not loop.is_closed():
+        loop.call_soon_threadsafe(end_block)
 
 
 async def _await_row(worker: Worker, caller: Caller, request: Request, timeout_s: float) -> Stored:

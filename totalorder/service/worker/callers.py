@@ -25,6 +25,7 @@ MAX_BYTES = 32 << 20
 _FIRST_POLL_S, _LAST_POLL_S = 0.004, 0.1
 """A standby polls more and more rarely while no result appears."""
 _ACTIVE_POLL_S = 0.5
+_CLOSE_S = 2.0
 
 
 class Caller:
@@ -115,6 +116,10 @@ class Callers:
             self._end = self._end or reason
             self._changed.notify()
         self.interrupt(reason)
+
+    def join(self) -> None:
+        """After `close`, wait until the polling thread has closed its connections, which a fork must not inherit."""
+        self._thread.join(_CLOSE_S)
 
     def interrupt(self, error: BaseException) -> None:
         """End the calls that wait now."""

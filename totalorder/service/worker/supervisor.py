@@ -194,6 +194,7 @@ class Worker:
             if self._history is not None:
                 self._history.close()
             self.publisher.close()
+            self.callers.join()
             if self._database.owns_engine:
                 self._database.engine.dispose()
 
@@ -220,9 +221,9 @@ class Worker:
                 self._last_error = type(error).__name__
                 log_failure(logging.WARNING, f"replica {self._settings.id!r} starts again in {wait_s:g} s", error)
             finally:
-                self.prepared.set()
                 over, self.turn = self.turn, Turn()
                 over.is_over = True
+            self.prepared.set()  # after a permanent error, `run` sets `failure` first
             self._stopping.wait(wait_s)
 
     def _take_turn(self) -> float:
