@@ -11,6 +11,7 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager, nullcontext, suppress
 from dataclasses import replace
 from functools import partial
+from operator import methodcaller
 from typing import Any, TypeVar
 from uuid import uuid4
 
@@ -53,6 +54,8 @@ from totalorder.subscriber.validation import check_deserializer, check_seconds
 
 F = TypeVar("F", bound=Callable[..., Any])
 Row = TypeVar("Row")
+Registration = tuple[Callable[["Service"], Callable[[Any], Any]], Callable[..., Any]]
+"""A function from a service to one of its decorators, and the handler that this was applied to."""
 
 
 class Service:
@@ -119,6 +122,9 @@ class Service:
         collector: SubscriberCollector | None = None,
         **options: Any,
     ) -> None:
+        self._arguments = {key: value for key, value in locals().items() if key not in ("self", "options")}
+        self._registrations: list[Registration] = []
+        """`check_handler` builds its copies from these two."""
         self._settings = Settings(
             name=name,
             replica=replica,
@@ -181,7 +187,8 @@ class Service:
         check_deserializer(deserializer)
         if topic == self._settings.own_topic:
             raise SettingsError(f"The own topic {topic!r} cannot have a handler", remedy="Use another topic")
-        return self._registering(self._handlers, "topic", topic, rejects, deserializer)
+        again = methodcaller("on", topic, rejects=rejects, deserializer=deserializer)
+        return self._registering(self._handlers, "topic", topic, rejects, deserializer, again)
 
     def on_timer(self, name: str, *, rejects: type[Exception] | tuple[type[Exception], ...] = ()) -> Callable[[F], F]:
         """Return a decorator that makes `handler(key, state)` run when a timer of `State.set_timer` is due.
@@ -198,7 +205,8 @@ class Service:
             SettingsError: The name is invalid. `on` has further errors.
         """
         check_timer_name(name)
-        return self._registering(self._timers, "timer", name, rejects, None)
+        again = methodcaller("on_timer", name, rejects=rejects)
+        return self._registering(self._timers, "timer", name, rejects, None, again)
 
     def _registering(
         self,
@@ -207,6 +215,7 @@ class Service:
         name: str,
         rejects: type[Exception] | tuple[type[Exception], ...],
         deserializer: Callable[[Event], Any] | None,
+        again: Callable[["Service"], Any],
     ) -> Callable[[F], F]:
         classes = Retry(exclude=rejects).exclude
         assert isinstance(classes, tuple), "Retry has made it one"
@@ -216,6 +225,7 @@ class Service:
                 remedy = f"Give each {noun} one handler, before the service starts"
                 raise SettingsError(f"Cannot add a handler for the {noun} {name!r}", remedy=remedy)
             handlers[name] = Handler(function, classes, deserializer, is_timer=handlers is self._timers)
+            self._registrations.append((again, function))
             return function
 
         return register

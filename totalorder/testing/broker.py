@@ -18,6 +18,8 @@ class Broker:
 
     Attributes:
         bugs: The error at which each worker is held, if the domain raises errors.
+        first_bug: The first error of a handler, also if the worker has passed it.
+        frozen_ms: The domain's time, if it does not follow the clock.
     """
 
     def __init__(
@@ -36,7 +38,9 @@ class Broker:
         self._raises_errors = raises_errors
 
         self.bugs: dict[object, BaseException] = {}
+        self.first_bug: BaseException | None = None
         self.has_services = False
+        self.frozen_ms: int | None = None
         self.shift_ms = 0
         self.lock = threading.Lock()
         self.states: dict[str, dict[str, Any]] = {}
@@ -46,6 +50,8 @@ class Broker:
 
     def now_ms(self) -> int:
         """Return the domain's time."""
+        if self.frozen_ms is not None:
+            return self.frozen_ms
         return time.time_ns() // 1_000_000 + self.shift_ms
 
     def time_s(self) -> float:
@@ -98,6 +104,7 @@ class Broker:
         if error is None:
             self.bugs.pop(interrupt, None)
         elif self._raises_errors:
+            self.first_bug = self.first_bug or error
             self.bugs[interrupt] = error
             interrupt(error)
 

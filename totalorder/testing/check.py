@@ -6,7 +6,7 @@ from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from dataclasses import fields, replace
 from functools import cache, partial
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any, Protocol
 
 from totalorder.errors import Error, HandlerFailed, SettingsError
 from totalorder.subscriber.event import Event
@@ -14,8 +14,11 @@ from totalorder.subscriber.handlers.policy import Retry
 from totalorder.subscriber.positions.store import PositionStore
 from totalorder.testing.databases import sqlite_rows
 from totalorder.testing.processes import ProcessFailed, call_with_hash_seeds, is_child
-from totalorder.testing.replica import Outcome, Service
+from totalorder.testing.replica import Handling, Outcome
 from totalorder.testing.schedules import Schedule, fewest
+
+if TYPE_CHECKING:
+    from totalorder.service.service import Service
 
 _MAX_SHOWN, _MAX_CHARS = 10, 200
 _NOT_DETERMINISTIC = (
@@ -39,11 +42,20 @@ class ReplicasDiffer(Error):
     events: list[Event]
 
 
+class _Subject(Protocol):
+    """A handler of `run` or a Service, with its events."""
+
+    @property
+    def events(self) -> Sequence[Event]: ...
+
+    def run(self, indexes: Sequence[int], schedule: Schedule) -> Outcome: ...
+
+
 def check_handler(
-    handler: Callable[[Any, Any], object],
+    handler: "Service | Callable[[Any, Any], object]",
     events: Iterable[Event],
     *,
-    store: Callable[[Path], PositionStore],
+    store: Callable[[Path], PositionStore] | None = None,
     state: Callable[[Path], object] | None = None,
     keys: Callable[[Any], Iterable[Hashable] | None] | None = None,
     concurrency: int | None = None,
@@ -60,8 +72,12 @@ def check_handler(
     The real `run` then handles the events in a MemoryDomain. The resulting state and the parked events must equal those
     of one handler without any of that. docs/reference/testing.md lists what the check cannot vary.
 
+    For a Service, write `check_handler(service, events)`. Copies of it run on temporary SQLite files, under its newest
+    rules, and never use its database or brokers. They get each event as a request, and then fire the timers that are
+    left. Their rows, results, timers and outputs must be equal. Only `state` and the seeds apply to a Service.
+
     Args:
-        handler: The function or coroutine function that the service passes to `run`.
+        handler: A Service, or the function or coroutine function that a subscriber passes to `run`.
         events: Events from `make_event`, in their total order. Let them share rows, and include refused operations.
         store: Creates the empty tables in a SQLite file with the given path, and returns a position store for it. It is
             called for each replica. With `state`, it may prepare any other empty database instead.
@@ -77,19 +93,32 @@ def check_handler(
 
     Raises:
         ReplicasDiffer: A schedule has another result. The message has its seed, and the fewest events that show it.
-        HandlerFailed: The handler fails even with one event at a time, or it parks every event.
+        HandlerFailed: The handler fails even with one event at a time, or it parks every event. A Service's
+            handler has a bug, which is the error's cause, or the Service rejects every event.
         SettingsError: There is nothing to compare, because there are no events, seeds or rows.
     """
-    service = Service(
-        handler=handler,
-        events=_checked(events),
-        store=store,
-        state=state or sqlite_rows,
-        keys=keys,
-        deserializer=deserializer,
-        retry=retry,
-        parks=park,
-    )
+    service: _Subject
+    prepare = None
+    if not callable(handler):
+        if park or any(each is not None for each in (store, keys, concurrency, deserializer, retry)):
+            raise SettingsError("These arguments do not apply to a Service", remedy="Pass only state and the seeds")
+        from totalorder.testing.service_replica import Blueprint, ServiceCopies, prevent_starts  # needs SQLAlchemy
+
+        service = ServiceCopies(blueprint=Blueprint.of(handler), events=_checked(events), state=state or sqlite_rows)
+        prepare = prevent_starts
+    elif store is None:
+        raise SettingsError("Missing argument: store", remedy="Pass it, or pass the Service instead of its handler")
+    else:
+        service = Handling(
+            handler=handler,
+            events=_checked(events),
+            store=store,
+            state=state or sqlite_rows,
+            keys=keys,
+            deserializer=deserializer,
+            retry=retry,
+            parks=park,
+        )
     if not (seeds := list(seeds)):
         raise SettingsError("There is nothing to compare: seeds is empty", remedy="Pass some, such as range(8)")
 
@@ -105,6 +134,11 @@ def check_handler(
             f"The handler parks every event, the first after {reference.first_error}",
             remedy="Fix that error, or add events that the handler applies",
         )
+    if reference.first_error is not None and not reference.parked:
+        raise HandlerFailed(
+            f"The service rejects every event, for example with {reference.first_error}",
+            remedy="Add events that it applies",
+        )
     if reference.state == [] and state is None:
         raise SettingsError(
             "There is nothing to compare: the events have left no rows in the SQLite file",
@@ -117,13 +151,15 @@ def check_handler(
 
     if hash_seeds and not is_child():
         try:
-            _check_hash_seeds(service, reference, hash_seeds)
+            _check_hash_seeds(service, reference, hash_seeds, prepare)
         except ProcessFailed as error:
             remedy = "Define the handler and its helpers in a module, or pass hash_seeds=()"
             warnings.warn(f"check_handler has not varied the hash seed: {error}. {remedy}", stacklevel=2)
 
 
-def _check_hash_seeds(service: Service, reference: Outcome, seeds: list[int]) -> None:
+def _check_hash_seeds(
+    service: _Subject, reference: Outcome, seeds: list[int], prepare: Callable[[], None] | None
+) -> None:
     """Raise ReplicasDiffer if new processes disagree.
 
     They are compared with each other, because they lack whatever the test has patched in this process.
@@ -131,13 +167,13 @@ def _check_hash_seeds(service: Service, reference: Outcome, seeds: list[int]) ->
     if not reference.is_in_file:  # without the test's settings, a new process could reach a real database
         raise ProcessFailed("new processes run only with a store in the SQLite file")
     run = partial(_run_plainly, service)
-    outcomes = dict(zip(seeds, call_with_hash_seeds(run, seeds), strict=True))
+    outcomes = dict(zip(seeds, call_with_hash_seeds(run, seeds, prepare), strict=True))
     if all(_agree(outcome, reference) for outcome in outcomes.values()):
         return
 
     first = outcomes[seeds[0]]
     if all(_agree(outcome, first) for outcome in outcomes.values()):  # that may be chance
-        outcomes |= zip(_MORE_HASH_SEEDS, call_with_hash_seeds(run, _MORE_HASH_SEEDS), strict=True)
+        outcomes |= zip(_MORE_HASH_SEEDS, call_with_hash_seeds(run, _MORE_HASH_SEEDS, prepare), strict=True)
     for seed, outcome in outcomes.items():
         if not _agree(outcome, first):
             lines = [f"Replicas differ with PYTHONHASHSEED={seeds[0]} and {seed}:", *_differences(first, outcome)]
@@ -146,7 +182,7 @@ def _check_hash_seeds(service: Service, reference: Outcome, seeds: list[int]) ->
     raise ProcessFailed(first if isinstance(first, str) else "new processes agree, but not with this one")
 
 
-def _run_plainly(service: Service) -> Outcome | str:
+def _run_plainly(service: _Subject) -> Outcome | str:
     """Return the outcome of handling the events one at a time, or the handler's failure."""
     try:
         return service.run(range(len(service.events)), Schedule())
@@ -177,7 +213,7 @@ def _checked(events: Iterable[Event]) -> list[Event]:
 class _Comparison:
     """It remembers the last difference, because a handler that is not deterministic may not show it again."""
 
-    def __init__(self, service: Service) -> None:
+    def __init__(self, service: _Subject) -> None:
         self._service = service
         self.reference = cache(lambda indexes: service.run(indexes, Schedule()))
         self._found: tuple[Outcome, Outcome | str]
@@ -231,7 +267,7 @@ def _remedy(schedule: Schedule) -> str:
     if schedule.ranks is not None:
         return "Make `keys` name every row that the handler reads or writes"
     if schedule.clock is not None:
-        return "Take the time from the event, such as event.timestamp_ms"
+        return "Take the time from the event, such as event.timestamp_ms or a Service's state.time"
     if schedule.reverses_results:
         return "Give the query an ORDER BY that leaves no ties"
     if schedule.skips_ids:

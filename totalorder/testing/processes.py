@@ -35,10 +35,13 @@ def is_child() -> bool:
     return _MARK in os.environ
 
 
-def call_with_hash_seeds(function: Callable[[], T], seeds: Sequence[int]) -> list[T]:
-    """Return the function's result for each seed. Raises ProcessFailed."""
+def call_with_hash_seeds(
+    function: Callable[[], T], seeds: Sequence[int], prepare: Callable[[], None] | None = None
+) -> list[T]:
+    """Return the function's result for each seed. `prepare` runs before its imports. Raises ProcessFailed."""
     request = io.BytesIO()
     pickle.dump(_module_files(), request)
+    pickle.dump(prepare, request)
     try:
         _Pickler(request).dump(function)
     except Exception as error:  # an object's `__reduce__` may raise anything
@@ -69,6 +72,8 @@ def serve(result_path: str) -> None:
     """In the new process, read the function from standard input, call it, and write its result to the file."""
     request = io.BytesIO(sys.stdin.buffer.read())
     sys.meta_path.append(_FileFinder(pickle.load(request)))  # noqa: S301
+    if (prepare := pickle.load(request)) is not None:  # noqa: S301
+        prepare()
     function = pickle.load(request)  # noqa: S301
     Path(result_path).write_bytes(pickle.dumps(function()))
 
@@ -135,7 +140,7 @@ def _reduced(function: FunctionType) -> tuple[Any, ...]:
     if module == "__main__":
         used = {name: function.__globals__[name] for name in _names(function.__code__) if name in function.__globals__}
     arguments = marshal.dumps(function.__code__), module, function.__closure__
-    state = used, function.__defaults__, function.__kwdefaults__, vars(function)
+    state = used, function.__defaults__, function.__kwdefaults__, function.__annotations__, vars(function)
     return _new_function, arguments, state, None, None, _fill_function
 
 
@@ -151,7 +156,7 @@ def _new_function(code: bytes, module: str, closure: tuple[CellType, ...] | None
 
 
 def _fill_function(function: FunctionType, state: tuple[Any, ...]) -> None:
-    used, function.__defaults__, function.__kwdefaults__, attributes = state
+    used, function.__defaults__, function.__kwdefaults__, function.__annotations__, attributes = state
     function.__globals__.update(used)
     vars(function).update(attributes)
 

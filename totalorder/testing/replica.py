@@ -25,7 +25,7 @@ from totalorder.testing.domain import MemoryDomain
 from totalorder.testing.schedules import Schedule
 
 _DEAD_LETTERS = "check.parked"
-_ONE_AT_A_TIME = threading.RLock()
+ONE_AT_A_TIME = threading.RLock()
 """Held during a run, because it replaces functions of the whole process."""
 
 
@@ -36,7 +36,7 @@ class Outcome(NamedTuple):
     parked: list[int]
     order: list[int]
     first_error: str | None
-    """The error of the first parked event."""
+    """The error of the first parked event. For a Service, a reason if it has rejected every event."""
     is_in_file: bool
     """Whether the store has used the path that it was given."""
 
@@ -46,8 +46,8 @@ class Outcome(NamedTuple):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Service:
-    """The arguments of `check_handler`."""
+class Handling:
+    """The arguments of `check_handler` for a handler of `run`."""
 
     handler: Callable[[Any, Any], Any]
     events: Sequence[Event]
@@ -62,7 +62,7 @@ class Service:
         """Handle the events with these indexes. Raises what `run` raises."""
         with tempfile.TemporaryDirectory(prefix="totalorder-check-") as folder, MemoryDomain() as domain:
             path = Path(folder, "service.db")
-            with _ONE_AT_A_TIME, ExitStack() as patches:
+            with ONE_AT_A_TIME, ExitStack() as patches:
                 if schedule.clock is not None:
                     patches.enter_context(shiftable())
                 if schedule.reverses_results:
@@ -83,7 +83,7 @@ class _Replica:
     """It gets the events in order, and gives the handler the one that the schedule commits in each one's place."""
 
     def __init__(
-        self, service: Service, domain: MemoryDomain, store: PositionStore, indexes: Sequence[int], schedule: Schedule
+        self, service: Handling, domain: MemoryDomain, store: PositionStore, indexes: Sequence[int], schedule: Schedule
     ) -> None:
         self._service, self._domain, self._store = service, domain, store
         self._batch_size, self._crashes = schedule.batch_size, set(schedule.crashes)
