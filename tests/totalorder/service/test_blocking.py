@@ -7,7 +7,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 import psutil
 import pytest
-from services.running import Account, deposit, running, service_of
+import sqlalchemy
+from services.running import Account, running, service_of
 from waiting import BOUND_S, wait_until
 
 import totalorder as to
@@ -20,9 +21,11 @@ ONE = {"to": "ann", "amount": 1}
 
 @pytest.fixture
 def ledger(domain, url):
-    service = service_of(domain, url)
+    """A worker does not close the connections of an Engine that it was given."""
+    service = service_of(domain, sqlalchemy.create_engine(url))
     yield service
     service._background.close()
+    service.engine.dispose()
 
 
 def in_child(function):
@@ -92,7 +95,7 @@ def test_start_raises_what_the_first_check_finds(domain, url):
         service_of(domain, url, replica="other").start()
 
 
-def test_a_child_inherits_no_connection_and_the_parent_continues(ledger, domain):
+def test_a_child_inherits_no_connection_and_the_parent_continues(ledger):
     def open_files():
         return [file.path for file in psutil.Process().open_files() if ledger.engine.url.database in file.path]
 
@@ -124,19 +127,17 @@ def test_a_stop_during_the_pause_is_final(ledger):
         ledger.blocking.sync()
 
 
-def test_a_fork_waits_for_the_calls_of_other_threads(domain, url, monkeypatch):
-    service = service_of(domain, url, deposit)
-    service.blocking.sync()
-    held, publish = [], service._worker.publisher.publish
-    monkeypatch.setattr(service._worker.publisher, "publish", held.append)
+def test_a_fork_waits_for_the_calls_of_other_threads(ledger, monkeypatch):
+    ledger.blocking.sync()
+    held, publish = [], ledger._worker.publisher.publish
+    monkeypatch.setattr(ledger._worker.publisher, "publish", held.append)
 
     with ThreadPoolExecutor(1) as pool:
-        balance = pool.submit(service.blocking.submit, "events", ONE)
+        balance = pool.submit(ledger.blocking.submit, "events", ONE)
         wait_until(lambda: held, "the call waits")
         threading.Timer(0.2, publish, held).start()
         in_child(int)
         assert balance.result() == 1
-    service._background.close()
 
 
 def test_a_child_of_a_running_worker_gets_a_clear_error(ledger):
