@@ -4,7 +4,7 @@ It reads the deposits to their end before the transfers, which gives a backlog's
 """
 
 import signal
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from os import environ
 from typing import Any
 
@@ -28,8 +28,23 @@ INSERT INTO offsets VALUES (%s, %s) ON CONFLICT (topic) DO UPDATE SET next_offse
 
 def main() -> None:
     """Applies both topics to a new database. The settings come from the environment."""
+    # A plan that was prepared while the tables were small would scan them.
+    connection = psycopg.connect(environ["DATABASE_URL"].replace("+psycopg", ""), prepare_threshold=None)
+    connection.execute(SCHEMA + _OFFSETS)
+    connection.execute("SET enable_seqscan = off")  # The statistics lag while the tables grow.
+    connection.commit()
+
+    for topic, offset, payments in batches(int(environ["BATCH_LIMIT"])):
+        _apply(connection, payments)
+        connection.execute(_SAVE_OFFSET, [topic, offset])
+        connection.commit()
+    connection.close()
+    signal.pause()  # The benchmark ends it, like a service.
+
+
+def batches(size: int) -> Iterator[tuple[str, int, list[Deposit]]]:
+    """Yields the payments of both topics, each batch with its topic and the offset after it."""
     prefix = environ["TOPIC_PREFIX"]
-    batch_size = int(environ["BATCH_LIMIT"])
     settings = {
         "bootstrap.servers": environ["KAFKA_SERVERS"],
         "group.id": environ["REPLICA"],
@@ -38,26 +53,16 @@ def main() -> None:
         "fetch.wait.max.ms": 10,  # Otherwise the last fetch of deposits delays the first one of transfers.
     }
     consumer = Consumer(settings)
-    # A plan that was prepared while the tables were small would scan them.
-    connection = psycopg.connect(environ["DATABASE_URL"].replace("+psycopg", ""), prepare_threshold=None)
-    connection.execute(SCHEMA + _OFFSETS)
-    connection.execute("SET enable_seqscan = off")  # The statistics lag while the tables grow.
-    connection.commit()
-
     for topic, kind in ((f"{prefix}deposits", Deposit), (f"{prefix}transfers", Transfer)):
         partition = TopicPartition(topic, 0, OFFSET_BEGINNING)
         offset, end = consumer.get_watermark_offsets(partition, _TIMEOUT_S)
         consumer.assign([partition])
         while offset < end:
-            records: list[Any] = consumer.consume(min(batch_size, end - offset), _POLL_S)
+            records: list[Any] = consumer.consume(min(size, end - offset), _POLL_S)
             if records:
                 offset = records[-1].offset() + 1
-                _apply(connection, [kind.model_validate_json(record.value()) for record in records])
-                connection.execute(_SAVE_OFFSET, [topic, offset])
-                connection.commit()
+                yield topic, offset, [kind.model_validate_json(record.value()) for record in records]
     consumer.close()
-    connection.close()
-    signal.pause()  # The benchmark ends it, like a service.
 
 
 def _apply(connection: psycopg.Connection[Any], payments: Sequence[Deposit]) -> None:

@@ -7,7 +7,19 @@ from typing import Any
 from totalorder.bench.harness.outcome import Size
 from totalorder.bench.replicas.backlogs import Backlog
 
-DEFAULT_PARTS = ("backlog", "bulk", "hot", "http", "deploy", "latency", "digests", "timers", "outputs", "compare")
+DEFAULT_PARTS = (
+    "backlog",
+    "bulk",
+    "hot",
+    "related",
+    "http",
+    "deploy",
+    "latency",
+    "digests",
+    "timers",
+    "outputs",
+    "compare",
+)
 PARTS = (*DEFAULT_PARTS, "memory", "quix", "against")
 
 
@@ -16,6 +28,8 @@ class Program(StrEnum):
 
     SERVICE = "service"
     EARLIER = "earlier service"
+    RELATED = "service with relationships"
+    ORM_CONSUMER = "orm consumer"
     HANDLER = "handler"
     CONSUMER = "consumer"
     ORM = "orm"
@@ -128,6 +142,8 @@ class Plan:
             return Row(name, "bulk", title, service(backlog), Contender(Program.CONSUMER, backlog), must=0.5, goal=1)
 
         handler = Contender(Program.HANDLER, self._short)
+        few = replace(uniform, prefix="related.", events=3 * self.handler_events)
+        related = [Contender(program, few) for program in (Program.RELATED, Program.ORM_CONSUMER)]
         quix = Contender(Program.QUIX, deposits)
         earlier = Contender(Program.EARLIER, uniform)
         memory = f"Peak memory, MB: {large.events:,} events : {small.events:,}"
@@ -136,6 +152,15 @@ class Plan:
             bulk("bulk-few", uniform),
             bulk("bulk-many", wide),
             Row("hot", "hot", "Backlog, payments/s: one hot account : uniform", service(hot), service(uniform), 0.9, 1),
+            Row(
+                "related",
+                "related",
+                "Backlog with relationships, payments/s : an ORM consumer",
+                related[0],
+                related[1],
+                1.2,
+                2,
+            ),
             Row("memory", "memory", memory, service(large), service(small), 1.2, 1, figure="peak_mb"),
             Row("quix", "quix", "Backlog, deposits/s : Quix Streams", service(deposits), quix),
             Row("against", "against", "Backlog, payments/s : the other release", service(uniform), earlier, 0.9, 1),

@@ -36,6 +36,8 @@ _BATCH_SIZE = inspect.signature(to.Service).parameters["batch_size"].default
 _WORKERS = {
     Program.SERVICE: "totalorder.bench.replicas.bank",
     Program.EARLIER: "totalorder.bench.replicas.bank",
+    Program.RELATED: "totalorder.bench.replicas.related_bank",
+    Program.ORM_CONSUMER: "totalorder.bench.replicas.related_bank",
     Program.CONSUMER: "totalorder.bench.replicas.plain_consumer",
 }
 _FEATURED = "totalorder.bench.replicas.featured_bank"
@@ -230,7 +232,7 @@ class Trials:
             command = [_WORKERS[program] if contender.feature is None else _FEATURED]
 
         environment = self._environment(contender, name) | {"DATABASE_URL": url}
-        environment |= {"SERVICE": service, "FEATURE": contender.feature or "", "RELEASE": release}
+        environment |= {"SERVICE": service, "FEATURE": contender.feature or "", "RELEASE": release, "PROGRAM": program}
         if program is Program.EARLIER:
             environment["PYTHONPATH"] = str(self._against)
         process = self._processes.start_program(name, sys.executable, "-P", "-m", *command, environment=environment)

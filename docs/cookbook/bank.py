@@ -1,13 +1,14 @@
 """A bank that rejects overdrafts. Every worker of every replica shows every earlier payment: uvicorn bank:app"""
 
+from datetime import datetime
 from os import environ
 from typing import Annotated
 
 from fastapi import FastAPI, Request
 from fastapi.responses import JSONResponse
 from pydantic import BaseModel, Field
-from sqlalchemy import BigInteger, String
-from sqlalchemy.orm import DeclarativeBase, Mapped, MappedAsDataclass, mapped_column
+from sqlalchemy import BigInteger, ForeignKey, String, func
+from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, relationship
 
 import totalorder as to
 
@@ -24,14 +25,24 @@ class Transfer(Deposit):
     source: Name
 
 
-class Base(MappedAsDataclass, DeclarativeBase):
+class Base(DeclarativeBase):
     pass
 
 
 class Account(Base):
     __tablename__ = "accounts"
     name: Mapped[str] = mapped_column(String(64), primary_key=True)
-    balance: Mapped[int] = mapped_column(BigInteger)
+    balance: Mapped[int] = mapped_column(BigInteger, default=0)
+    opened_at: Mapped[datetime] = mapped_column(server_default=func.now())  # it gets the event's time
+
+
+class Entry(Base):
+    __tablename__ = "entries"
+    id: Mapped[int] = mapped_column(primary_key=True)  # the service numbers it
+    account_name: Mapped[str] = mapped_column(ForeignKey(Account.name), index=True)
+    amount: Mapped[int]
+    booked_at: Mapped[datetime] = mapped_column(server_default=func.now())
+    account: Mapped[Account] = relationship()
 
 
 ledger = to.Service(
@@ -50,8 +61,8 @@ app = FastAPI(lifespan=ledger.lifespan)
 
 @ledger.on("deposits")
 def deposit(payment: Deposit, state: to.State) -> dict[str, str]:
-    target = state.get(Account, payment.target) or state.add(Account(payment.target, 0))
-    target.balance += payment.amount
+    target = state.get(Account, payment.target) or state.add(Account(name=payment.target))
+    book(target, payment.amount, state)
     return {"id": payment.id, "status": "accepted"}
 
 
@@ -61,8 +72,13 @@ def transfer(payment: Transfer, state: to.State) -> dict[str, str]:
     if source is None or source.balance < payment.amount:
         return {"id": payment.id, "status": "rejected"}
 
-    source.balance -= payment.amount
+    book(source, -payment.amount, state)
     return deposit(payment, state)
+
+
+def book(account: Account, amount: int, state: to.State) -> None:
+    account.balance += amount
+    state.add(Entry(account_name=account.name, amount=amount))
 
 
 @app.post("/deposits")
@@ -82,7 +98,9 @@ async def get_payment(key: Name) -> object:
 
 @app.get("/accounts/{name}")
 async def get_account(name: Name) -> object:
-    return await ledger.get(Account, name) or JSONResponse({"detail": "Not Found"}, 404)
+    if (account := await ledger.get(Account, name)) is None:
+        return JSONResponse({"detail": "Not Found"}, 404)
+    return {"name": account.name, "balance": account.balance}
 
 
 @app.get("/ready")

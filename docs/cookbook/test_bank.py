@@ -16,10 +16,10 @@ pytest_plugins = ["totalorder.testing.plugin"]  # the fixture memory_domain
 
 
 def test_a_transfer_moves_money():
-    ann = bank.Account("ann", 10)
+    ann = bank.Account(name="ann", balance=10)
     state = make_state(ann)
 
-    result = bank.transfer(bank.Transfer(id="p1", source="ann", target="bob", amount=7), state)
+    result = state.apply(bank.transfer, bank.Transfer(id="p1", source="ann", target="bob", amount=7))
 
     assert result["status"] == "accepted"
     assert (ann.balance, state.get(bank.Account, "bob").balance) == (3, 7)

@@ -6,14 +6,16 @@ crashes, takeovers, the machine or the date.
 | Module | Job |
 |---|---|
 | `service`, `settings` | The public `Service`: its arguments, lifespan, `submit` and `sync` |
+| `background`, `blocking` | A worker in a thread that survives forks, and the calls for code without asyncio |
 | `worker/` | The threads of one process: restarts, transactions, publishing, ticks, outputs and waiting callers |
 | `program` | What the application's code declares: handlers, timers, outputs and rules |
-| `batch`, `prefetch` | Apply a batch's events in memory, and guess which rows they need |
+| `batches/` | Apply the events, ticks and switches of one transaction |
 | `handlers`, `requests` | A handler's payload and result, and the ids that make a request take effect once |
-| `state`, `scratch` | What a handler sees: the changes of one event. `scratch` is a State for tests. |
+| `state`, `run`, `scratch` | What a handler sees: the changes of one event. `scratch` is a State for tests. |
+| `sessions/` | The same on a real SQLAlchemy Session |
 | `rows/` | The application's models, and the rows of one transaction |
 | `own_tables` | The service's tables for requests, counters, timers and the outbox |
-| `own_topic`, `messages` | The own topic's messages, and the batch that applies its ticks and switches |
+| `own_topic` | The service's messages, such as ticks and switches |
 | `timers` | The timers that handlers set, as rows |
 | `outbox`, `progress` | The outputs that handlers publish, and the number of the last one that is in Kafka |
 | `digests` | The 32 bits for each event by which the audits compare replicas |
