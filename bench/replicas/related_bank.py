@@ -1,4 +1,4 @@
-"""A bank whose rules use relationships, on `Service` and as a plain consumer. The settings come from the environment."""
+"""A bank whose rules use relationships, on `Service` and as a plain consumer. The environment has its settings."""
 
 import signal
 from datetime import UTC, datetime
