@@ -31,8 +31,10 @@ from totalorder.subscriber.session.grant_history import GrantHistory
 from totalorder.subscriber.session.inheritance import InheritanceCheck
 from totalorder.subscriber.session.resume.completeness import (
     check_complete,
+    check_dump_has_topics,
     check_no_late_topics,
     check_not_compacted,
+    counts_before,
     has_events,
     missing_before,
 )
@@ -131,6 +133,8 @@ class Takeover:
         """The id's topics before this process. It has none if it is new, or has unsubscribed."""
         self._former_lease_s = options.lease_s
         self._changes_topics = False
+        self._dump_topics: set[str] = set()
+        """The topics in the remaining grants of the id that `initial="stored:ID"` names."""
         self._position_records: dict[bytes, Record] = {}
         """The newest record of each of the id's keys."""
         self._ends: dict[int, int] = {}
@@ -139,6 +143,8 @@ class Takeover:
     def note(self, answer: Answer) -> None:
         """Record the next grants record."""
         self._history.note(answer)
+        if isinstance(answer, Grant) and answer.id == stored_id(self._options.initial):
+            self._dump_topics.update(answer.topics)
 
     def note_positions(self, records: list[Record]) -> None:
         """Record the next records of the id's partition of the positions topic."""
@@ -403,7 +409,9 @@ class Takeover:
                 return _Start(position, is_chosen=True, group=adopted)
             case Basis.INITIAL if stored_id(options.initial):
                 # A row of another order has no position here. Claiming it reports that.
-                return self._at_point("the stored position", self._inheritance.row or "now", grant, choice)
+                start = self._at_point("the stored position", self._inheritance.row or "now", grant, choice)
+                self._check_dump_topics(start.position, grant)
+                return start
             case Basis.INITIAL:
                 self._check_initial()
                 return self._at_point("initial", options.initial, grant, choice)
@@ -411,6 +419,19 @@ class Takeover:
                 if unsaved is None:
                     return _Start(None)
                 return _Start(AcknowledgedProgress.at(unsaved, if_all_match(choice.pattern, unsaved.topics)))
+
+    def _check_dump_topics(self, start: AcknowledgedProgress | None, grant: Grant) -> None:
+        """Refuse topics with events before a dump's position, if the grants show that its id has not read them."""
+        source = stored_id(self._options.initial)
+        row = self._inheritance.row
+        if source is None or row is None or not self._dump_topics:
+            return
+        if self._options.export is not None:
+            return  # the export has moved the position from other topics
+
+        known = self._dump_topics | self._joining.topics
+        lacking = [name for name, count in counts_before(start, grant).items() if count and name not in known]
+        check_dump_has_topics(source, str(row), lacking)
 
     def _check_initial(self) -> None:
         initial = self._options.initial

@@ -334,6 +334,30 @@ def test_a_dump_that_retention_has_passed_is_refused(sim, one):
         two.run("5", initial="stored:one")
 
 
+@pytest.mark.parametrize(("topics", "expected"), [("a", "3"), ("ab", "y3")])
+def test_a_dump_is_refused_with_a_topic_whose_events_it_lacks(sim, tmp_path, topics, expected):
+    sim.publish("x", topic="b")
+    sim.publish("1", "2")
+    one = Replica(sim, tmp_path / "one", "one")
+    one.run("2")
+    two = one.dump("two")
+    sim.publish("y", topic="b")
+    sim.publish("3")
+
+    for _ in range(2):
+        with pytest.raises(to.SettingsError, match=r"Dump lacks a topic: subscriber 'one' .* 'b'") as refusal:
+            two.start(topics="ab", initial="stored:one")
+    advised = to.parse_position(refusal.value.remedy.split('"')[1])
+    with two.start(topics=topics, initial=advised if "b" in topics else "stored:one") as subscriber:
+        assert values(drain(subscriber)) == [*expected]
+
+
+def test_a_dump_gains_a_topic_whose_events_all_follow_it(sim, one):
+    sim.publish("5", topic="b")
+    with one.dump("two").start(topics="ab", initial="stored:one") as subscriber:
+        assert values(drain(subscriber)) == [*"345"]
+
+
 def test_a_missing_dump_is_refused(sim, one, tmp_path):
     with pytest.raises(to.StateError, match=r"Dump not found.* of subscriber 'one' in this order\."):
         Replica(sim, tmp_path / "empty", "two").start(initial="stored:one")

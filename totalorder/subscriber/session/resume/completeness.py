@@ -82,6 +82,17 @@ def check_no_late_topics(id: str, late: Collection[str]) -> None:  # noqa: A002
         raise error
 
 
+def check_dump_has_topics(source: str, position: str, lacking: Collection[str]) -> None:
+    """Raise SettingsError if a start from a dump of `source` adds topics whose earlier events the dump lacks."""
+    if lacking:
+        raise SettingsError(
+            f"Dump lacks a topic: subscriber {source!r} is not subscribed to "
+            f"{few([*map(repr, sorted(lacking))], _MAX_NAMED)}, so its dump has none of the earlier events",
+            remedy="Give only the topics of that replica, or use a dump of one that reads the topic. To start the "
+            f'topic where the dump ends, pass initial=parse_position("{position}") for the next start',
+        )
+
+
 def has_events(transport: Transport, domain: str, topic: str, topic_by: str, others: Others) -> bool:
     """Return whether a topic has had events. If topics come from keys or headers, only the remaining stamps show it."""
     if topic_by == "topic":
@@ -92,6 +103,11 @@ def has_events(transport: Transport, domain: str, topic: str, topic_by: str, oth
     return StartLocator(transport, domain, TopicFilter((topic,)), partitions, others).first_n() is not None
 
 
+def counts_before(start: AcknowledgedProgress | None, grant: Grant) -> dict[str, int]:
+    """Return the number of each topic's events before a start, for which None stands for the grant."""
+    return {name: grant.clock[name] if start is None else start.clock[grant.ids[name]] for name in grant.topics}
+
+
 def missing_before(
     start: AcknowledgedProgress | None, grant: Grant, choice: TopicFilter, answers: Sequence[Answer]
 ) -> str:
@@ -99,7 +115,7 @@ def missing_before(
 
     A topic's clock counts all its events since the domain began, so it also covers those whose stamps have expired.
     """
-    counts = {name: grant.clock[name] if start is None else start.clock[grant.ids[name]] for name in grant.topics}
+    counts = counts_before(start, grant)
     if short := [f"{count:,} of {name!r}" for name, count in counts.items() if count]:
         return f"the first events ({few(short, _MAX_NAMED)}), because Kafka has deleted events or their stamps"
 
