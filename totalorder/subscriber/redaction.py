@@ -1,10 +1,11 @@
 """Keeps rows, parameters and payloads out of the errors that are logged, stored or passed on.
 
-A database quotes the failing row, SQLAlchemy adds the statement's parameters, and pydantic adds its input. Their errors
-are reduced to codes, and to those messages that only name parts of the schema or describe an outage. The message of any
-other error is kept, because the application has chosen it. This module imports none of those libraries.
+A database quotes the failing row, SQLAlchemy adds the statement's parameters, and pydantic and msgspec add their input.
+Their errors are reduced to codes, and to those messages that only name parts of the schema or describe an outage. The
+message of any other error is kept, because the application has chosen it. This module imports none of those libraries.
 """
 
+import re
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -28,6 +29,10 @@ _PLAIN_NUMBERS = frozenset((
 """The same for MariaDB and MySQL."""
 _CLIENT_CLASSES = ("OperationalError", "InterfaceError", "InternalClientError", "ProgrammingError")
 """A driver's own errors about its connection or its use. The others may quote a parameter."""
+_MSGSPEC_INPUT = re.compile(
+    r"\A(Invalid (?:enum )?value|Object contains unknown field) .*?( - at `\$[^`]*`)?\Z", flags=re.DOTALL
+)
+"""The messages of msgspec that quote its input, between the problem and the path."""
 
 
 def message_of(error: BaseException) -> str:
@@ -95,6 +100,8 @@ def _reduced(error: Any) -> str | None:
     if "pydantic_core" in packages and name == "ValidationError":
         problems = (f"{'.'.join(map(str, each['loc'])) or 'value'}: {each['type']}" for each in error.errors())
         return f"validation error for {error.title} ({', '.join(problems)})"
+    if "msgspec" in packages and name == "ValidationError":
+        return _MSGSPEC_INPUT.sub(r"\1\2", str(error))
     if "sqlalchemy" not in packages:
         return None
 

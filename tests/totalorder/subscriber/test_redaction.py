@@ -3,7 +3,9 @@
 import asyncio
 import traceback
 from contextlib import ExitStack
+from typing import Literal
 
+import msgspec
 import pydantic
 import pytest
 import sqlalchemy as sa
@@ -83,6 +85,27 @@ def test_a_validation_error_has_the_field_and_not_its_input():
     with pytest.raises(pydantic.ValidationError) as raised:
         model(amount=SECRET)
     assert describe_error(raised.value) == "ValidationError: validation error for Payment (amount: int_parsing)"
+
+
+class Transfer(msgspec.Struct, tag=True, forbid_unknown_fields=True):
+    currency: Literal["EUR"] = "EUR"
+    amount: int = 0
+
+
+@pytest.mark.parametrize(
+    ("payload", "expected"),
+    [
+        ({"currency": SECRET}, "Invalid enum value - at `$.currency`"),
+        ({"currency": f"\n - at `${SECRET}`"}, "Invalid enum value - at `$.currency`"),
+        ({"type": SECRET}, "Invalid value - at `$.type`"),
+        ({SECRET: 1}, "Object contains unknown field"),
+        ({"amount": SECRET}, "Expected `int`, got `str` - at `$.amount`"),
+    ],
+)
+def test_an_error_of_msgspec_has_no_input(payload, expected):
+    with pytest.raises(msgspec.ValidationError) as raised:
+        msgspec.json.decode(msgspec.json.encode(payload), type=Transfer)
+    assert describe_error(raised.value) == f"ValidationError: {expected}"
 
 
 def test_any_other_error_is_logged_as_it_is():
