@@ -93,12 +93,11 @@ def test_a_changed_target_is_refused_until_it_is_reset(shop):
     shop.create(out)
     with pytest.raises(StateError, match="Target was recreated") as error:
         shop.run()
-    assert shop.call(*advice(error, "--reset")) == 0
-    shop.export(12)
-    assert values(shop.exported()) == values(shop.order(12))
-    assert shop.verify() == Verdict(equal=12, earlier=12)
+    assert shop.call("--reset", "--start", "earliest") != 0
+    assert advice(error, "--to") == ["--to", "NEW", *advice(in_use, "--start")]
     shop.export(12, advice(in_use, "--start")[1], to=f"{out}2")
     assert values(shop.exported(f"{out}2")) == values(shop.order(12))
+    assert shop.verify(to=f"{out}2") == Verdict(equal=12)
 
 
 def test_a_foreign_record_stops_a_running_export_and_the_next_one(shop):
