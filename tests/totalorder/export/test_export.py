@@ -7,7 +7,7 @@ import pytest
 from kafka import TopicPartition
 from ordered_topics.shop import values
 
-from totalorder import EventsLost, Fenced, parse_position
+from totalorder import EventsLost, Fenced, SettingsError, parse_position
 from totalorder.export import records
 from totalorder.export.loop import Export
 from totalorder.export.topic import OrderedTopic
@@ -134,6 +134,9 @@ def test_a_pattern_export_is_verified_from_its_first_record_if_only_new_topics_f
 def test_a_wider_pattern_applies_from_the_restart(shop):
     shop.publish(4)
     shop.export(2, pattern=shop.orders)
+    with pytest.raises(SettingsError, match=r"Added topic has earlier events.*`--reset --start saved`"):
+        shop.run(pattern=f"{shop.domain}-.*")
+    shop.run("saved", resets=True, pattern=f"{shop.domain}-.*")
     with shop.exporting(pattern=f"{shop.domain}-.*") as running:
         shop.publish(4)
         running.wait_for(4)
@@ -143,7 +146,9 @@ def test_a_wider_pattern_applies_from_the_restart(shop):
 @pytest.mark.long
 def test_a_topic_that_joins_right_after_a_change_of_pattern_is_verified(shop):
     pattern = {"pattern": f"{shop.domain}-.*"}
-    shop.order(len(shop.publish(4)))
+    shop.send(shop.orders, b"first")
+    shop.send(shop.orders, b"second")
+    shop.order(2)
     shop.export(2, pattern=shop.orders)
     with shop.exporting(**pattern) as running:
         join(shop, "refunds", 3, lambda: running.wait_for(3))

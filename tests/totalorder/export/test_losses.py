@@ -163,7 +163,7 @@ def test_a_position_whose_stamps_were_deleted_continues_after_the_advised_reset(
     shop.send(shop.orders, b"after")
     with pytest.raises(EventsLost) as error:
         shop.run(on_lost="skip")
-    assert shop.call(*advice(error, "--reset")) == 0
+    assert shop.call("--on-lost", "skip", *advice(error, "--reset")) == 0
     shop.export(1)
     assert values(shop.exported()) == [*before, b"after"]
 
