@@ -476,7 +476,8 @@ class Service:
         value_digest = value_digest_of(topic, payload, value)
         request = Request(uuid4().hex if id is None else id, self._settings.keep_requests_s, value_digest)
         headers = [*request.headers(), *worker.release_headers(), *_trace_headers()]
-        key = _encoded_key(key)
+        if (key := _encoded_key(key)) is None and value is None:
+            raise SettingsError("A tombstone needs a key", remedy="Pass key=")
         if not worker.reads(topic):
             await _await_topic(worker, topic, timeout_s)
 

@@ -167,6 +167,8 @@ class Reading:
         given_fields = _fields_of(given)
         read_fields = _fields_of(read)
         if given_fields is not None and read_fields is not None and isinstance(given, type(read)):
+            if self._is_exact and owner is not None and given_fields.keys() - read_fields.keys():
+                yield f"{type(given).__name__} into {type(read).__name__}"
             for name in read_fields.keys() & given_fields.keys():
                 yield from self._changes(given_fields[name], read_fields[name], given, f"{type(given).__name__}.{name}")
         elif given_fields is not None and isinstance(given, self._classes):
@@ -175,7 +177,7 @@ class Reading:
             for key, member in given.items():
                 if key in members:
                     yield from self._changes(member, members[key], owner, where)
-                elif owner is not None and self._differs(given, read, owner):
+                elif owner is not None and (self._differs(given, read, owner) or self._has_lost_keys(read, owner)):
                     yield where
                     return
         elif isinstance(given, list | tuple) and isinstance(read, list | tuple) and len(given) == len(read):
@@ -183,6 +185,10 @@ class Reading:
                 yield from self._changes(*pair, owner, where)
         elif owner is not None and self._differs(given, read, owner):
             yield where
+
+    def _has_lost_keys(self, read: object, owner: object) -> bool:
+        """JSON has turned a key into a text, and the field's type has not turned it back."""
+        return self._is_exact and isinstance(owner, BaseModel) and isinstance(read, Mapping)
 
     def _differs(self, given: object, read: object, owner: object) -> bool:
         if self._is_exact and isinstance(owner, BaseModel) and type(given) is not type(read):

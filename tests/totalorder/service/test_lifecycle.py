@@ -259,7 +259,7 @@ def test_lost_events_advise_a_backup_first(domain, url, monkeypatch):
 
     monkeypatch.setattr(applier.Applier, "run", lose)
     with pytest.raises(
-        to.EventsLost, match=r"Event lost\. Skipping .* backup .* without another replica: Pass on_lost"
+        to.EventsLost, match=r"Event lost\. Skipping .* backup .* without another replica: To go on .*initial=.now"
     ):
         service_of(domain, url).run(signals=False)
 

@@ -107,6 +107,15 @@ def during(service, main):
     return asyncio.run(run())
 
 
+class NamedRatio(Ratio):
+    name: str
+
+
+class Parcel(BaseModel):
+    content: Any = None
+    ratio: Ratio | None = None
+
+
 def recorder(kind, seen):
     def handle(payload: kind, state):
         seen.append(payload)
@@ -142,7 +151,7 @@ def hold_of(service, caplog, why):
 def test_a_payload_arrives_equal(kind, payload, domain, url):
     seen = []
     service = service_of(domain, url, recorder(kind, seen))
-    during(service, lambda: service.submit("events", payload))
+    during(service, lambda: service.submit("events", payload, key="k"))
     assert seen == [payload]
 
 
@@ -161,6 +170,9 @@ def test_a_payload_arrives_equal(kind, payload, domain, url):
         (Ratio, Ratio(value=math.inf), "not finite"),
         (Pay, Pay(math.nan), "not finite"),
         (bytes, None, "tombstone"),
+        (bytes | None, None, "A tombstone needs a key"),
+        (Parcel, Parcel(content={1: 2}), "changes Parcel.content"),
+        (Parcel, Parcel(ratio=NamedRatio(value=1, name="a")), "changes NamedRatio into Ratio"),
     ],
 )
 def test_a_payload_that_would_change_is_not_published(kind, payload, why, domain, url):

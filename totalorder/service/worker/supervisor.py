@@ -74,6 +74,7 @@ _LOST_REMEDY = (
     "Skipping them would make this replica differ, so start it from a new backup of another "
     "(docs/operations/replicas.md)"
 )
+_START_NOW = 'To go on without the events so far, start a service with a new name and initial="now"'
 _BACKOFF = Retry(first_s=0.1, most_s=5.0)
 _HEALTHY_S = 30.0
 """A subscriber that has lasted this long resets the backoff."""
@@ -209,11 +210,8 @@ class Worker:
                     return
                 raise
             except EventsLost as lost:
-                remedy = (
-                    f"{_LOST_REMEDY}. For a service without another replica: {lost.remedy}"
-                    if lost.remedy
-                    else _LOST_REMEDY
-                )
+                alone = _START_NOW if "on_lost" in lost.remedy else lost.remedy  # a Service does not take that option
+                remedy = f"{_LOST_REMEDY}. For a service without another replica: {alone}" if alone else _LOST_REMEDY
                 raise EventsLost(lost.what, remedy=remedy, gone=lost.gone) from None
             except _TRANSIENT as error:
                 failures = 1 if time.monotonic() - began > _HEALTHY_S else failures + 1
