@@ -6,6 +6,7 @@ same for every replica and every replay (docs/adr/0102).
 """
 
 import time
+from bisect import bisect_left
 from collections.abc import Callable
 from contextlib import suppress
 
@@ -33,9 +34,9 @@ class NextTick:
         self._transport: Transport | None = None
 
         self._searched = range(0)
-        """Offsets that have no tick."""
-        self._time_ms: int | None = None
-        """The time of the tick that follows them, once it is found."""
+        """Offsets that have no tick, except in `_records`."""
+        self._records: list[Record] = []
+        """Those of the last poll that has found a tick. In a backlog, they have the next ticks too."""
 
     def close(self) -> None:
         """Disconnect."""
@@ -47,12 +48,16 @@ class NextTick:
         """`after_last_tick` is the offset after the last tick that the database has. Raises MustWait."""
         at = Partition(event.kafka_topic if self._is_exported else self._topic, 0)
         first = event.offset if self._is_exported else after_last_tick
-        if not self._searched.start <= first <= self._searched.stop:
-            self._searched = range(first, first)
-            self._time_ms = None
-        if self._time_ms is None:
-            self._time_ms = self._search(at)
-        return self._time_ms
+        stop = first
+        if self._searched.start <= first <= self._searched.stop:
+            stop = self._searched.stop
+            index = bisect_left(self._records, first, key=lambda record: record.offset)
+            if (tick := next(filter(self._is_tick, self._records[index:]), None)) is not None:
+                return tick.timestamp_ms
+
+        self._searched = range(first, stop)
+        self._records = []
+        return self._search(at)
 
     def _search(self, at: Partition) -> int:
         self._transport = transport = self._transport or self._clients.transport([at.topic])
@@ -65,9 +70,11 @@ class NextTick:
             while time.monotonic() < deadline:
                 if transport.position(at) >= end:
                     self._request()
-                tick = next(filter(self._is_tick, transport.poll(_POLL_S)), None)
-                self._searched = range(self._searched.start, transport.position(at) if tick is None else tick.offset)
+                records = transport.poll(_POLL_S)
+                tick = next(filter(self._is_tick, records), None)
+                self._searched = range(self._searched.start, transport.position(at))
                 if tick is not None:
+                    self._records = records
                     return tick.timestamp_ms
         finally:
             transport.stop(at)
