@@ -271,6 +271,17 @@ def test_a_missing_migration_holds_its_replica(shop, caplog):
     assert sql(shop.urls["us"], "SELECT id FROM things ORDER BY id") == [(1,), (3,)]
 
 
+def test_the_old_release_goes_on_while_the_new_one_lacks_its_migration(shop, caplog):
+    eu, us = (shop.start(replica, **things(is_unique=False)) for replica in ("eu", "us"))
+    shop.submit(us, {"id": 1, "code": 7})
+    shop.stop(us)
+    shop.launch("us", release="2", **things(is_unique=True))
+    wait_until(lambda: eu._worker._history.agreement.leadership.lead.release == "2", "it leads", bound_s=BOUND_S)
+
+    shop.submit(eu, {"id": 2, "code": 8})
+    assert not [line for line in caplog.messages if "'ledger.eu' is held" in line]
+
+
 def test_a_constraint_of_one_database_rejects_nothing(shop, caplog):
     eu, us = shop.start("eu"), shop.start("us")
     sql(shop.urls["eu"], "ALTER TABLE accounts ADD CONSTRAINT small CHECK (balance < 10)")

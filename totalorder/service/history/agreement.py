@@ -324,6 +324,8 @@ class Agreement:
         if self.leadership.may_commit(self.others(), now_s):
             return len(keys)
         if not known:
+            if self.state != "held":  # each retry would take the lead from a release that can apply the event
+                self.leadership.note_caught_up()
             self.leadership.note_waiting(keys[0], self.others(), now_s, is_handled=is_handled)
         return known
 

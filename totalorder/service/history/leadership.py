@@ -103,7 +103,6 @@ class Leadership:
 
     def note_waiting(self, event: int, others: Iterable[Status], now_s: float, *, is_handled: bool) -> None:
         """Note that no replica has applied the next event. Claim the lead if the leading release does not apply it."""
-        self.note_caught_up()
         if self._waiting is None or self._waiting[0] != event:
             self._waiting = event, now_s
         lead = self.announced

@@ -150,9 +150,18 @@ class HistoryGate:
         def admitted() -> int | None:
             return agreement.admit(listed, time.monotonic(), is_handled=is_handled) or None
 
-        if (count := self._await(admitted)) is None:
+        count = self._await(admitted)
+        if count is None and self._is_taking_over():
+            count = self._await(admitted)
+        if count is None:
             raise self._unconfirmed()
         return count
+
+    def _is_taking_over(self) -> bool:
+        """A worker claims the lead only at the end of its wait. If it yielded then, nobody would apply the event."""
+        with self._history.changed:
+            leadership = self._agreement.leadership
+            return leadership.announced.release == self._settings.code_version != leadership.settled.release
 
     def _unconfirmed(self) -> MustWait:
         with self._history.changed:

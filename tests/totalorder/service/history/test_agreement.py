@@ -93,6 +93,19 @@ def test_an_old_release_stands_in_for_a_silent_new_one():
     assert reader.next_status(TAKEOVER_S).lead == Lead(3, "old", "new")
 
 
+def test_a_held_release_does_not_take_the_lead_back_at_once():
+    stand_in = Lead(3, "older", "old")
+    reader = started("b")
+    reader.note_caught_up()
+    reader.state = "held"
+    reader.note(status_after(run_of(1), release="older", lead=stand_in), 0, 0.0)
+    reader.admit([2], 0.0)
+    assert reader.next_status(0.0).lead == stand_in
+
+    reader.admit([2], TAKEOVER_S)
+    assert reader.next_status(TAKEOVER_S).lead == Lead(4, "old", "old")
+
+
 def test_a_backup_needs_the_runs_that_precede_a_late_one():
     reader = started("b")
     reader.note(status_after(run_of(2, at_ms=9, key=2)), 10, 0.0)
