@@ -16,7 +16,7 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple
 
-from totalorder.service.history.disputes import Disputes, Loss
+from totalorder.service.history.disputes import COPIED_MS, Disputes, Loss
 from totalorder.service.history.leadership import Leadership
 from totalorder.service.history.records import (
     MAX_RUN_EVENTS,
@@ -298,8 +298,10 @@ class Agreement:
 
         earlier = self.statuses.get(self._replica)
         self._has_applied = earlier is not None and earlier.has_applied
-        if last is not None:  # the earlier worker may have been killed before it published the sum
-            self._add_own(replace(last, release="" if earlier is None else earlier.release, is_stored=True))
+        if last is not None and earlier is None:
+            self._add_own(replace(last, release="", at_ms=COPIED_MS, is_stored=True))
+        elif last is not None and earlier is not None:  # that worker may have been killed before it published the sum
+            self._add_own(replace(last, release=earlier.release, is_stored=True))
         self._count_votes()
 
     def note_caught_up(self) -> None:

@@ -3,8 +3,11 @@
 The sum of a trusted replica stands, or else the one with the most votes. In a tie, a committed sum beats a proposed
 one, and then the earlier beats the later. Disputes are decided in the order in which they began, and a loser has no
 vote in later ones. So all replicas that know the same votes find the same losers, and at least one has not lost.
+
+A sum that a replica has from a backup confirms nothing, so it counts only if no replica has computed it too.
 """
 
+import math
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple
@@ -13,6 +16,8 @@ from totalorder.service.history.records import Dispute, Proposal, Vote
 
 MAX_DISPUTES = 20
 """The losers of older ones are final."""
+COPIED_MS = -1
+"""The time of a sum from a backup. It is the lowest, so a merge prefers it to that sum's time after a restart."""
 
 
 class Loss(NamedTuple):
@@ -78,10 +83,14 @@ class Disputes:
                 del self.by_event[event]
 
     def _in_order(self) -> list[Dispute]:
-        def began(dispute: Dispute) -> tuple[int, int]:
-            return min((vote.at_ms for vote in dispute.votes.values()), default=0), dispute.event
+        def began(dispute: Dispute) -> tuple[float, int]:
+            return min(map(_computed_ms, dispute.votes.values()), default=0), dispute.event
 
         return sorted(self.by_event.values(), key=began)
+
+
+def _computed_ms(vote: Vote) -> float:
+    return math.inf if vote.at_ms == COPIED_MS else vote.at_ms
 
 
 def _losers(dispute: Dispute, proposed: Mapping[str, Vote], earlier: Iterable[str]) -> dict[str, Loss]:
@@ -90,10 +99,11 @@ def _losers(dispute: Dispute, proposed: Mapping[str, Vote], earlier: Iterable[st
     for replica in sorted(votes.keys() - set(earlier)):
         sides[votes[replica].sum].append(replica)
 
-    def strength(side: list[str]) -> tuple[bool, int, bool, int, str]:
+    def strength(side: list[str]) -> tuple[bool, int, bool, float, str]:
         is_committed = any(replica in dispute.votes for replica in side)
-        first_ms = min(votes[replica].at_ms for replica in side)
-        return dispute.trusted[1] in side, len(side), is_committed, -first_ms, side[0]
+        count = max(sum(votes[replica].at_ms != COPIED_MS for replica in side), 1)
+        first_ms = min(_computed_ms(votes[replica]) for replica in side)
+        return dispute.trusted[1] in side, count, is_committed, -first_ms, side[0]
 
     winners = max(sides.values(), key=strength, default=[])
     loss = Loss(dispute.label, tuple(winners))

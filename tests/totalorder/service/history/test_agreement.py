@@ -1,6 +1,9 @@
 """The rules of an Agreement that the simulation draws rarely or never."""
 
+import itertools
+
 import numpy as np
+import pytest
 
 from totalorder.service.history import agreement
 from totalorder.service.history.agreement import Agreement
@@ -65,6 +68,31 @@ def test_a_replica_with_other_starting_rows_cannot_stop_the_first_by_an_earlier_
 
     assert first.loss is None
     assert second.loss == standby.loss == ("its starting rows", ("a",))
+
+
+@pytest.mark.parametrize("last_event", [1, 2])
+def test_copies_of_a_replica_that_differs_cannot_outvote_the_right_one(last_event):
+    right, wrong = started("a"), started("b")
+    for event in range(1, last_event + 1):
+        right.note_commit(run_of(event, at_ms=event, key=event))
+        wrong.note_commit(run_of(10 + event, at_ms=10 + event, key=event))
+    last = run_of(10 + last_event, at_ms=20, key=last_event)
+    copies = [started(name, last) for name in "cd"]
+    workers = [right, wrong, *copies]
+    offsets = itertools.count()
+
+    def exchange():
+        for writer in 2 * workers:
+            if status := writer.next_status(0.0):
+                offset = next(offsets)
+                for reader in workers:
+                    reader.note(status, offset, 0.0)
+        return [sorted(reader.losers) for reader in workers]
+
+    assert exchange() == 4 * [["b", "c", "d"]]
+    for copy in copies:
+        copy.begin("after a restart", copy.origin, TOPICS, last)
+    assert exchange() == 4 * [["b", "c", "d"]]
 
 
 def test_a_leader_commits_only_while_it_reads_and_writes_the_history():
