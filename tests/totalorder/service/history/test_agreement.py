@@ -1,6 +1,9 @@
 """The rules of an Agreement that the simulation draws rarely or never."""
 
+import itertools
+
 import numpy as np
+import pytest
 
 from totalorder.service.history import agreement
 from totalorder.service.history.agreement import Agreement
@@ -67,6 +70,31 @@ def test_a_replica_with_other_starting_rows_cannot_stop_the_first_by_an_earlier_
     assert second.loss == standby.loss == ("its starting rows", ("a",))
 
 
+@pytest.mark.parametrize("last_event", [1, 2])
+def test_copies_of_a_replica_that_differs_cannot_outvote_the_right_one(last_event):
+    right, wrong = started("a"), started("b")
+    for event in range(1, last_event + 1):
+        right.note_commit(run_of(event, at_ms=event, key=event))
+        wrong.note_commit(run_of(10 + event, at_ms=10 + event, key=event))
+    last = run_of(10 + last_event, at_ms=20, key=last_event)
+    copies = [started(name, last) for name in "cd"]
+    workers = [right, wrong, *copies]
+    offsets = itertools.count()
+
+    def exchange():
+        for writer in 2 * workers:
+            if status := writer.next_status(0.0):
+                offset = next(offsets)
+                for reader in workers:
+                    reader.note(status, offset, 0.0)
+        return [sorted(reader.losers) for reader in workers]
+
+    assert exchange() == 4 * [["b", "c", "d"]]
+    for copy in copies:
+        copy.begin("after a restart", copy.origin, TOPICS, last)
+    assert exchange() == 4 * [["b", "c", "d"]]
+
+
 def test_a_leader_commits_only_while_it_reads_and_writes_the_history():
     worker = started("a")
     worker.note_caught_up()
@@ -91,6 +119,19 @@ def test_an_old_release_stands_in_for_a_silent_new_one():
 
     reader.admit([2], TAKEOVER_S)
     assert reader.next_status(TAKEOVER_S).lead == Lead(3, "old", "new")
+
+
+def test_a_held_release_does_not_take_the_lead_back_at_once():
+    stand_in = Lead(3, "older", "old")
+    reader = started("b")
+    reader.note_caught_up()
+    reader.state = "held"
+    reader.note(status_after(run_of(1), release="older", lead=stand_in), 0, 0.0)
+    reader.admit([2], 0.0)
+    assert reader.next_status(0.0).lead == stand_in
+
+    reader.admit([2], TAKEOVER_S)
+    assert reader.next_status(TAKEOVER_S).lead == Lead(4, "old", "old")
 
 
 def test_a_backup_needs_the_runs_that_precede_a_late_one():
