@@ -1,13 +1,15 @@
 """A database that lacks something that the models declare holds its replica, and a complete one does not."""
 
+import asyncio
 from contextlib import contextmanager
 
 import pytest
 import sqlalchemy as sa
 from services.databases import ALL, on, sql
-from services.running import model_with
+from services.running import model_with, running, service_of
 from sqlalchemy.dialects.postgresql import ExcludeConstraint
 from sqlalchemy.orm import declarative_base
+from waiting import wait_until
 
 from totalorder.service.rows import catalog, statements
 from totalorder.service.rows.catalog import SchemaBehind
@@ -308,3 +310,15 @@ def test_an_older_row_without_a_parent_on_sqlite_does_not_reject(url):
         connection.exec_driver_sql("INSERT INTO things (id, a) VALUES (3, 99)")
         assert not could_commit(connection)
         connection.rollback()
+
+
+def test_an_idle_replica_is_not_ready_until_its_migration(domain, url):
+    model = thing(a=sa.Column(sa.Integer, unique=True))
+    create(url, thing())
+    with running(service_of(domain, url, models=[model])) as service:
+        wait_until(lambda: service._worker is not None, "the service has started")
+        asyncio.run(service.sync())
+        assert not service.ready
+
+        sql(url, "CREATE UNIQUE INDEX one ON things (a)")
+        wait_until(lambda: service.ready, "the replica is ready")

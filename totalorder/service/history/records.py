@@ -171,6 +171,7 @@ class View(_Value):
 
 class _Versioned(BaseModel):
     v: int
+    kind: str
 
 
 def encode(entry: Entry) -> bytes:

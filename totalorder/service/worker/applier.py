@@ -50,6 +50,7 @@ from totalorder.subscriber.positions.failures import Cause, cause_of
 _BACKOFF = Retry(first_s=0.05, most_s=5.0)
 _SCHEMA_S = 30.0
 """How often a busy replica reads the schema again. It also does so after each failure."""
+_MIGRATION_S = 1.0
 YIELD_S = 60.0
 """After this long at one event, the process lets a standby try. A rolling deploy of the fix would otherwise wait."""
 RELEASE_YIELD_S = 15.0
@@ -109,6 +110,7 @@ class Applier:
         self._constraints: dict[Table, Constraints] = {}
         self._needs_exact_values = False
         self._schema_due_at = 0.0
+        self._migration_due_at = 0.0
         self._current: Event | None = None
         """The oldest unfinished event. Other threads read it."""
 
@@ -123,10 +125,20 @@ class Applier:
             while not subscriber.stopped and not subscriber.finished:
                 if (events := subscriber.poll_batch(self._batch_size, ITERATE_S)) and not self._finish(events):
                     return
-                if not self._gate.is_caught_up and subscriber.caught_up:
+                if self._database.lack:
+                    self._await_migration()
+                elif not self._gate.is_caught_up and subscriber.caught_up:
                     self._gate.note_caught_up()
                 self._chores.trim()
                 self._gate.save()
+
+    def _await_migration(self) -> None:
+        """An idle replica must not look ready, or a rolling deploy would go on without the migration."""
+        if time.monotonic() >= self._migration_due_at:
+            self._migration_due_at = time.monotonic() + _MIGRATION_S
+            with suppress(SchemaBehind), self._database.engine.connect() as connection:
+                self._database.read_constraints(connection)
+            self._gate.note_state("held" if self._database.lack else "serving")
 
     def _finish(self, waiting: EventBatch[Event]) -> bool:
         """Commit all these events. Returns False if the subscriber must end before that."""

@@ -10,7 +10,7 @@ from sqlalchemy.orm import Session
 from totalorder.errors import EnvironmentProblem, SettingsError, StoreUnavailable
 from totalorder.service.own_tables import OwnTables
 from totalorder.service.rows import catalog
-from totalorder.service.rows.catalog import Constraints
+from totalorder.service.rows.catalog import Constraints, SchemaBehind
 from totalorder.service.rows.columns import WrongType
 from totalorder.service.rows.models import Models
 from totalorder.service.rows.tables import Table
@@ -23,6 +23,9 @@ Row = TypeVar("Row")
 
 class Database:
     """It connects only in its methods.
+
+    Attributes:
+        lack: The migration that was missing when the schema was last read, if one was. Any thread may read it.
 
     Raises:
         SettingsError: The database or a model is unsuitable.
@@ -46,6 +49,7 @@ class Database:
             remedy = "Name the schema in the models, or set the connection's search_path"
             raise SettingsError("A service cannot use an Engine with a schema_translate_map", remedy=remedy)
 
+        self.lack = ""
         self._service = settings.name
         self._creates_tables = create_tables
         self.models = Models(models, dialect.name, **options)
@@ -114,7 +118,13 @@ class Database:
 
     def read_constraints(self, connection: Connection) -> dict[Table, Constraints]:
         """See `catalog.read_constraints`."""
-        return catalog.read_constraints(connection, self.tables)
+        try:
+            found = catalog.read_constraints(connection, self.tables)
+        except SchemaBehind as behind:
+            self.lack = behind.what
+            raise
+        self.lack = ""
+        return found
 
 
 def _engine_for(given: str | URL) -> Engine:

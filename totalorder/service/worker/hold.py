@@ -4,6 +4,7 @@ import time
 from collections.abc import Callable
 from typing import Literal
 
+from totalorder.service.rows.catalog import SchemaBehind
 from totalorder.service.worker.chore import MustWait, NeedsRelease
 from totalorder.subscriber.event import Event, event_label
 from totalorder.subscriber.in_memory import ServiceClients
@@ -42,7 +43,7 @@ class Hold:
         self._until = time.monotonic() + _HOLD_S
 
         self.state = "waiting" if isinstance(error, NeedsRelease) else "held"
-        if isinstance(error, MustWait):
+        if isinstance(error, MustWait | SchemaBehind):
             self.description = f"The replica is held: {error}"
             self.detail = f"At {event_label(event)}: {error.what}"
         else:

@@ -363,6 +363,8 @@ class Worker:
             return ServiceCondition("differs", difference.what[:_MAX_DETAIL_CHARS], kept)
         if self._hold.age_s():
             return ServiceCondition(self._hold.state, self._hold.detail[:_MAX_DETAIL_CHARS], kept)
+        if self._database.lack:
+            return ServiceCondition("held", self._database.lack[:_MAX_DETAIL_CHARS], kept)
         return ServiceCondition("serving", "", kept)
 
     def release_headers(self) -> list[tuple[str, bytes]]:
@@ -384,7 +386,9 @@ class Worker:
         if not self._has_caught_up or self.is_stopping or self._hold.age_s() or self._difference():
             return False
         status = None if self._history is None else self._history.agreement.statuses.get(self._settings.id)
-        return self.turn.subscriber is not None or status is None or status.state == "serving"
+        if self.turn.subscriber is not None:
+            return not self._database.lack
+        return status is None or status.state == "serving"
 
     async def sync(self, timeout_s: float) -> None:
         """See `Service.sync`. A call whose subscriber ends continues with the next one."""
