@@ -340,12 +340,12 @@ class State:
             self._run.need_session("it queries after a change that a trigger or a cascade may follow")
 
         def write() -> None:
-            if changes:
-                self._savepoint = self._savepoint or self._workspace.savepoint()
-                self._workspace.apply(changes)
+            self._savepoint = self._savepoint or self._workspace.savepoint()
+            self._workspace.apply(changes)
             self._workspace.flush_models()
 
-        self._run.guarded(write)
+        if changes:
+            self._run.guarded(write)
         for rows, key, before, after in changes:
             self._note_written(rows, key, before, after)
             opened = self._open[rows, key]

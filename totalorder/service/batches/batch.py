@@ -37,8 +37,8 @@ from totalorder.subscriber.batch import EventBatch
 from totalorder.subscriber.event import Event
 from totalorder.subscriber.monitoring.tracing import TRACING_MODULE, handler_span
 
-_PART = 1_024
-"""More payloads would reach the collector's oldest generation, and make it scan the whole application."""
+_PART = 768
+"""Events whose rows one statement loads. The new rows of each part are written while the next one runs."""
 _CLOCK_EVERY = 32
 _DEPLOY_MS = 20_000
 """For how long after its publication a request waits for a worker of its sender's release."""
@@ -146,9 +146,10 @@ class Batch(ABC):
 
     def _apply_parts(self, refusals: Sequence[EventRejected]) -> int:
         self._deadline = time.monotonic() + MAX_S
+        part: list[Any] = []
         for start in range(0, len(self._events), _PART):
             began = time.monotonic()
-            part = self._parse(start)
+            part = self._parse(start, part)
             if refusals:
                 self._note_refusals(part, refusals)
             self._lookahead.load_guesses(start, part)
@@ -163,9 +164,9 @@ class Batch(ABC):
         self.is_quick = self._deadline - time.monotonic() > MAX_S / 2
         return start + len(part)
 
-    def _parse(self, start: int) -> list[Any]:
+    def _parse(self, start: int, earlier: list[Any]) -> list[Any]:
         try:
-            return self._payloads.parse_part(start, start + _PART)
+            return self._payloads.parse_part(start, start + _PART, earlier)
         except Exception as error:
             has_handler = self._payloads.topics[0] in self._payloads.handlers
             raise EventFailed(0, self.calls.key(0) if has_handler else None) from error

@@ -51,13 +51,20 @@ class Payloads:
         self._built = self._built or list(self._events)
         return self._built[index]
 
-    def parse_part(self, start: int, stop: int) -> list[Any]:
-        """Return the payloads, up to an event that must start a batch. Raises the error of the batch's first event."""
+    def parse_part(self, start: int, stop: int, earlier: list[Any]) -> list[Any]:
+        """Return the payloads, up to an event that must start a batch. Raises the error of the batch's first event.
+
+        Each replaces one of the `earlier` part. The number of objects then stays the same, so the collector does not
+        run. Otherwise it would move them to its oldest generation, and scan the whole application every other batch.
+        """
         values = self.values[start:stop]
         if not self._verdicts and None not in values:
             parsers = self._parsers
+            payloads = earlier if len(earlier) == len(values) else [None] * len(values)
             with suppress(Exception):  # the loop below judges it
-                return [parsers[topic](value) for topic, value in zip(self.topics[start:stop], values, strict=True)]
+                for place, topic in enumerate(self.topics[start:stop]):
+                    payloads[place] = parsers[topic](values[place])
+                return payloads
 
         payloads = []
         for index in range(start, start + len(values)):

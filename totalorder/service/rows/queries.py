@@ -85,6 +85,7 @@ class _Compiler(SQLCompiler):
 
     def __init__(self, *arguments: Any, **keywords: Any) -> None:
         self._limits: list[Any] = []
+        self.used_tables: set[str] = set()
         super().__init__(*arguments, **keywords)
         is_write = self.isinsert or self.isupdate or self.isdelete  # its rows are checked with their table
         binds = {name: bind for bind, name in self.bind_names.items() if not (is_write and bind.required)}
@@ -106,6 +107,7 @@ class _Compiler(SQLCompiler):
     def visit_table(self, table: Any, *arguments: Any, **keywords: Any) -> Any:
         if not isinstance(table, sqlalchemy.Table) or table.fullname not in self.tables:
             refuse(f"reads {table.name}, which is not among the service's models", "Add it to `models`")
+        self.used_tables.add(table.fullname)
         return super().visit_table(table, *arguments, **keywords)  # type: ignore[no-untyped-call]
 
     def visit_function(self, func: Any, *arguments: Any, **keywords: Any) -> str:  # type: ignore[override]

@@ -53,6 +53,7 @@ class Table:
         numbered: The fields that a counter numbers.
         defaults: By field, the values of an insert. `updates` has those of an update.
         left: The fields whose default SQLAlchemy or the database computes. `left_at_update` is likewise.
+        is_predictable: Whether a stored row can replace the parameters of a flush's statement.
         seeds: For `digests`: each field, a number for its column, and whether it is part of the key.
         key_name: The field of a key with one column, and otherwise empty.
         key_type: A key of exactly this type is its own stored form.
@@ -98,6 +99,8 @@ class Table:
         self.left_at_update: set[str] = set()
         for field in self.fields:
             self._add_values(field, (declared or {}).get(field.column))
+        has_json = any(field.codec.kind == "json" for field in self.fields)  # a stored row has no JSON null
+        self.is_predictable = self.is_exact and self.has_key and not (self.left or self.left_at_update or has_json)
         self.has_random_updates = not all(isinstance(make, Clock | Constant) for make in self.updates.values())
 
     def _add_values(self, field: Field, declared: Make | None) -> None:

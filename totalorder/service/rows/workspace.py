@@ -7,8 +7,8 @@ order. The steps go first. A merged write has the row's newest values, so it nev
 Nothing is kept between transactions.
 """
 
-from collections.abc import Iterable, Mapping, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor, wait
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
 from functools import lru_cache
 from itertools import filterfalse, groupby
 from operator import itemgetter
@@ -63,6 +63,7 @@ class Workspace:
         self._connection = connection
         self._early: Future[None] | None = None
         """A write in another thread, which has the connection until it ends."""
+        self._writer: ThreadPoolExecutor | None = None
         self.by_table = {table: Rows(table, Constraints()) for table in own}
         self._own = list(self.by_table.values())
         self.by_name: dict[str, Rows] = {}
@@ -80,6 +81,8 @@ class Workspace:
         """Whether a handler has needed a row beyond MAX_BYTES."""
         self._bytes = 0
         self._steps: list[_Step] = []
+        self._stepped: set[str] = set()
+        """The names of the tables that have steps."""
         self._savepoints = 0
 
     def include(self, table: Table, constraints: Constraints) -> None:
@@ -103,8 +106,8 @@ class Workspace:
 
     def close(self) -> None:
         """Wait until no other thread uses the connection."""
-        if self._early is not None:
-            wait([self._early])
+        if self._writer is not None:
+            self._writer.shutdown()
 
     # --- reading ------------------------------------------------------------------------------------------------------
 
@@ -184,6 +187,7 @@ class Workspace:
             is_checked = not own.checked_names.isdisjoint(step.names) if before and after else own.is_checked
             if is_checked or (has_effects and rows not in self._own):
                 self._steps.append(step)
+                self._stepped.add(rows.table.name)
                 self.must_commit |= own.is_deferred
                 if after is None:
                     rows.merged.pop(key, None)
@@ -193,6 +197,13 @@ class Workspace:
         if has_effects:
             self.flush_models()
             self.forget_models()
+
+    def insert_unseen(self, rows: Rows, key: Any, row: Stored) -> None:
+        """Take over a new row whose key is not known, so that the database must check it."""
+        rows.known[key] = row
+        self._steps.append(_Step(rows.table, "insert", (), row))
+        self._stepped.add(rows.table.name)
+        self.must_commit |= rows.constraints.is_deferred
 
     def put(self, rows: Rows, key: Any, row: Stored | None) -> None:
         """Change a known key of a table without constraints."""
@@ -216,13 +227,19 @@ class Workspace:
 
     def flush_models(self) -> None:
         """Write the changes of the application's tables."""
-        steps, self._steps = self._steps, []
-        for (table, action, names), run in groupby(steps, lambda step: (step.table, step.action, step.names)):
-            statements.write(self.connection, table, action, names, [step.row for step in run], in_order=True)
+        self.flush_tables(self.by_name)
 
-        for rows in self.by_name.values():
-            if rows.merged:
-                self._write_merged(rows)
+    def flush_tables(self, names: Collection[str]) -> None:
+        """Write what a query of these tables must see."""
+        merged = [rows for rows in map(self.by_name.__getitem__, names) if rows.merged]
+        if merged or not self._stepped.isdisjoint(names):
+            steps, self._steps = self._steps, []
+            self._stepped.clear()
+            for (table, action, own), run in groupby(steps, lambda step: (step.table, step.action, step.names)):
+                statements.write(self.connection, table, action, own, [step.row for step in run], in_order=True)
+
+        for rows in merged:
+            self._write_merged(rows)
         self._await_early()
 
     def write_early(self) -> None:
@@ -237,11 +254,10 @@ class Workspace:
         connection = self.connection
         for key in new:
             del rows.merged[key]
-        thread = ThreadPoolExecutor(1, "totalorder-writer")
-        self._early = thread.submit(
+        self._writer = self._writer or ThreadPoolExecutor(1, "totalorder-writer")
+        self._early = self._writer.submit(
             statements.write, connection, rows.table, "insert", (), [*new.values()], in_order=False
         )
-        thread.shutdown(wait=False)
 
     def _write_merged(self, rows: Rows) -> None:
         inserted, updated, deleted = [], [], []

@@ -38,6 +38,7 @@ class EventConnection(Connection):
         self._writes: Writes | None = None
         self._marks: list[_Mark] = []
         """The start of the event, its last commit, and the handler's own savepoints."""
+        self._has_returned = False
         self._has_savepoints = False
         self._shows_violations = False
         self._aborted: Exception | None = None
@@ -46,6 +47,7 @@ class EventConnection(Connection):
     def start_event(self, writes: Writes, *, has_savepoints: bool, shows_violations: bool) -> None:
         """Allow writes until `end_event`."""
         self._writes = writes
+        self._has_returned = False
         self._marks = [_Mark(0), _Mark(0)]
         self._has_savepoints = has_savepoints
         self._shows_violations = shows_violations
@@ -54,12 +56,15 @@ class EventConnection(Connection):
         """Keep or undo the event's writes."""
         if not is_kept:
             self._return_to(0)
+        elif self._writes is not None:
+            self._writes.hand_over()
         self._drop_from(0)
         self._writes = None
         self._shows_violations = False
 
-    def hide_violations(self) -> None:
-        """Note that the handler has returned."""
+    def note_return(self) -> None:
+        """Note that the handler has returned. It can no longer see a violation, so the last flush need not wait."""
+        self._has_returned = True
         self._shows_violations = False
 
     def check_usable(self) -> None:
@@ -78,19 +83,35 @@ class EventConnection(Connection):
         if write is None:
             if not (isinstance(statement, Select | CompoundSelect) or getattr(statement, "is_select", False)):
                 queries.refuse("is SQL text, or changes the schema", "Build it with select, insert, update or delete")
+            self._write_postponed()
             return super().execute(statement, parameters, execution_options=execution_options)
 
         assert self._writes is not None, "only a Session writes"
         assert isinstance(write, UpdateBase), "it is a write, or the ORM's wrapper of one"
-        self._pass_marks()
         run = super().execute
         try:
+            is_last_flush = self._has_returned and "compiled_cache" in (execution_options or ())
+            if is_last_flush and (result := self._writes.postpone(write, parameters)) is not None:
+                return result
+            self._write_postponed()
+            self._pass_marks()
             return self._writes.execute(
                 write, parameters, lambda own: run(statement, own, execution_options=execution_options), run
             )
         except Exception as error:
             self._aborted = error
             raise
+
+    def _write_postponed(self) -> None:
+        if self._writes is not None and self._writes.postponed:
+            self._pass_marks()
+            self._writes.hand_over()
+            self._run.guarded(self._run.workspace.flush_models)
+
+    def _execute_context(self, dialect: Any, constructor: Any, statement: Any, *arguments: Any, **named: Any) -> Any:
+        """The compiled statement knows its tables, whose earlier changes it must see."""
+        self._run.guarded(lambda: self._run.workspace.flush_tables(statement.used_tables))
+        return super()._execute_context(dialect, constructor, statement, *arguments, **named)
 
     def scalar(self, statement: Any, parameters: Any = None, *, execution_options: Any = None) -> Any:
         """See Connection."""
@@ -118,6 +139,7 @@ class EventConnection(Connection):
     def _pass_marks(self) -> None:
         if self._marks[-1].is_passed:
             return
+        self._run.guarded(self._run.workspace.flush_models)
         savepoint = ""
         if self._has_savepoints:
             savepoint = self._run.workspace.name_savepoint()
@@ -142,6 +164,9 @@ class EventConnection(Connection):
     def _return_to(self, place: int) -> None:
         mark = self._marks[place]
         del self._marks[place + 1 :]
+        if self._writes is not None and self._writes.postponed:  # only the last flush has any, and it has failed
+            self._writes.postponed.clear()
+            self._aborted = None
         is_changed = mark.is_passed or self._aborted is not None
         if self._writes is None or self._run.failure is not None or not is_changed:
             return

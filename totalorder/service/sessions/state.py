@@ -32,7 +32,6 @@ class SessionState(State):
         self._held: dict[Any, Any] = {}
         """By identity, each row that the handler has got or added, or None after `delete`."""
 
-        run.workspace.flush_models()
         connection = run.connection()
         assert isinstance(connection, EventConnection), "a run has no other kind"
         self._connection = connection
@@ -163,7 +162,7 @@ class SessionState(State):
         """Call a handler that takes the Session. The rows in its result have their keys and values."""
         result = function(payload, self._session)
         self._connection.check_usable()
-        self._connection.hide_violations()
+        self._connection.note_return()
         self._session.flush()
         for row in result if isinstance(result, list | tuple) else [result]:
             if type(row) in self._models.by_class and inspect(row).expired_attributes and row in self._session:
@@ -172,6 +171,7 @@ class SessionState(State):
 
     def _changes(self) -> list[Change]:
         """Commit the Session. Only the counters are left for the workspace."""
+        self._connection.note_return()
         self._session.commit()
         for rows, key, before, after in self._writes.journal:
             self._note_written(rows, key, before, after)

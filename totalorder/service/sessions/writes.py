@@ -5,6 +5,7 @@ statement, and for custom types, the rows are read before and after it.
 """
 
 from collections.abc import Callable, Mapping, Sequence
+from types import SimpleNamespace
 from typing import Any
 
 from sqlalchemy import JSON, BinaryExpression, BindParameter, BooleanClauseList, and_, null, or_
@@ -20,6 +21,7 @@ from totalorder.service.state import State
 MAX_ROWS = 100_000
 """That one UPDATE or DELETE with a condition may match."""
 _KEYS_PER_READ = 200
+_NO_DEFAULTS = SimpleNamespace(prefetch=(), postfetch=(), effective_returning=None)
 Parameters = dict[str, Any]
 
 
@@ -28,6 +30,7 @@ class Writes:
 
     Attributes:
         journal: The change of each row by each statement.
+        postponed: Its last changes, if neither the database nor the workspace has them yet.
     """
 
     def __init__(self, state: State, *, is_plain: bool) -> None:
@@ -37,6 +40,7 @@ class Writes:
         self._is_plain = is_plain
         self._has_effects = False
         self.journal: list[Change] = []
+        self.postponed: list[Change] = []
 
     def undo(self, length: int) -> None:
         """Note that the database has rolled back to where the journal had this length."""
@@ -72,6 +76,53 @@ class Writes:
         if rows.constraints.has_effects:
             self._workspace.forget_models()
         return result
+
+    def postpone(self, statement: Any, parameters: Any) -> object:
+        """Record a flush's statement without sending it, and return what the flush reads of a result.
+
+        Returns None if only the database can tell its effect.
+        """
+        rows = self._workspace.by_name.get(statement.table.fullname)
+        if rows is None or rows.constraints.has_effects or not rows.table.is_predictable:
+            return None
+        if statement._return_defaults or _inline_values(statement, rows.table):
+            return None
+
+        table = rows.table
+        sets = [dict(each) for each in ([parameters] if isinstance(parameters, Mapping) else parameters)]
+        if statement.is_insert:
+            for each in sets:
+                self._complete(table, each, {})
+            stored = [self._convert(table, each) for each in sets]
+            changes: list[Change] = [(rows, table.key_of(row), None, row) for row in stored]
+        elif binds := _key_binds(statement, table, sets[0]):
+            keys = self._load_keys(rows, sets, binds)
+            changes = [(rows, key, rows.known.get(key), None) for key in keys]
+        else:
+            return None
+
+        places = {(rows, key) for rows, key, _, _ in (*self.postponed, *changes)}
+        is_as_expected = all((rows.known.get(key) is None) == statement.is_insert for _, key, _, _ in changes)
+        if len(places) < len(self.postponed) + len(changes) or not is_as_expected:
+            return None
+        if statement.is_update:
+            pairs = zip(changes, sets, strict=True)
+            changes = [(rows, key, before, self._updated(table, each, before)) for (_, key, before, _), each in pairs]
+
+        self.journal += changes
+        self.postponed += changes
+        context = SimpleNamespace(compiled=_NO_DEFAULTS, compiled_parameters=sets, executemany=len(sets) > 1)
+        return SimpleNamespace(context=context, rowcount=len(sets), returned_defaults=None)
+
+    def hand_over(self) -> None:
+        """Give the postponed changes to the workspace, in their order."""
+        for change in self.postponed:
+            rows, key, _, after = change
+            if after is not None and key not in rows.known:
+                self._workspace.insert_unseen(rows, key, after)
+            else:
+                self._workspace.apply([change])
+        self.postponed.clear()
 
     def _note(self, rows: Rows, key: Any, before: Stored | None, after: Stored | None) -> None:
         self.journal.append((rows, key, before, after))
@@ -157,11 +208,7 @@ class Writes:
         self, statement: Any, rows: Rows, sets: Sequence[Parameters], binds: Sequence[str]
     ) -> Callable[[], None] | None:
         table = rows.table
-        given = [each[binds[0]] if table.key_name else tuple(each[name] for name in binds) for each in sets]
-        keys = list(map(table.key_from, given))
-        if missing := [key for key in keys if key is not None and key not in rows.known]:
-            self._run.guarded(lambda: self._workspace.load(rows, missing))
-
+        keys = self._load_keys(rows, sets, binds)
         for parameters, key in zip(sets, keys, strict=True):
             before = rows.known.get(key)
             if key is not None:
@@ -170,6 +217,14 @@ class Writes:
             if before is not None:
                 self._note(rows, key, before, after)
         return None
+
+    def _load_keys(self, rows: Rows, sets: Sequence[Parameters], binds: Sequence[str]) -> list[Any]:
+        table = rows.table
+        given = [each[binds[0]] if table.key_name else tuple(each[name] for name in binds) for each in sets]
+        keys = list(map(table.key_from, given))
+        if missing := [key for key in keys if key is not None and key not in rows.known]:
+            self._run.guarded(lambda: self._workspace.load(rows, missing))
+        return keys
 
     def _updated(self, table: Table, parameters: Parameters, before: Stored | None) -> Stored | None:
         after = (before or {}) | self._convert(table, parameters)
