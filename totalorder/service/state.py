@@ -304,14 +304,15 @@ class State:
 
     def _make_plain(self, table: Table, row: Any) -> None:
         values = row.__dict__
-        if values["_sa_instance_state"].key is not None or not self._run.models.of(table.model).links.isdisjoint(
-            values
-        ):
-            self._run.need_session(f"it adds a row of {table.name} with a relationship")
+        if values["_sa_instance_state"].key is not None:
+            self._run.need_session(f"it adds a row of {table.name} from another Session")
         del values["_sa_instance_state"]
-        if len(values) != len(table.fields) or values.keys() != table.stores.keys():
-            values.update(dict.fromkeys(table.stores.keys() - values.keys()))
         row.__class__ = table.row_class
+
+        if values.keys() != table.names:
+            if not self._run.models.of(table.model).links.isdisjoint(values):
+                self._run.need_session(f"it adds a row of {table.name} with a relationship")
+            values.update(dict.fromkeys(table.names.difference(values)))
 
     def _complete(self, table: Table, values: dict[str, Any]) -> None:
         for field in table.fields:

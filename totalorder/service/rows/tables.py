@@ -70,6 +70,7 @@ class Table:
         names = {column: each.key for each in mapper.column_attrs for column in each.columns} if mapper else {}
         self.fields = [_field(names.get(column, column.key), column, dialect) for column in self.sql.columns]
         self.by_name = {field.name: field for field in self.fields}
+        self.names = frozenset(self.by_name)
         self.by_key = {field.column.key: field for field in self.fields}
         self.is_exact = all(field.is_exact for field in self.fields)
 

@@ -45,7 +45,7 @@ class Writes:
     def undo(self, length: int) -> None:
         """Note that the database has rolled back to where the journal had this length."""
         for rows, key, _, _ in self.journal[length:]:
-            rows.known.pop(key, None)
+            self._workspace.forget_row(rows, key)
         del self.journal[length:]
         if self._has_effects:
             self._workspace.forget_models()
@@ -133,7 +133,7 @@ class Writes:
         table = rows.table
         key = table.key_of(before or after or {}) if table.has_key else object()
         self.journal.append((rows, key, before, after))
-        rows.known.pop(key, None)
+        self._workspace.forget_row(rows, key)
         for field in table.fields if after is not None else ():
             if after is not None and (before is None or after[field.name] != before[field.name]):
                 table.stores[field.name](_shown(field, after[field.name]))
