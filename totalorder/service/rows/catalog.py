@@ -3,17 +3,15 @@
 import re
 import warnings
 from collections.abc import Iterable, Mapping, Sequence
-from copy import copy
 from dataclasses import dataclass
 from typing import Any
 
 from sqlalchemy import Connection, Inspector, inspect, text, types
 from sqlalchemy.exc import NoSuchTableError, SAWarning
-from sqlalchemy.schema import AddConstraint
 
 from totalorder.errors import Error, SettingsError
 from totalorder.service.rows.columns import OPAQUE, codec_of
-from totalorder.service.rows.declarations import first_missing, is_created
+from totalorder.service.rows.declarations import first_missing
 from totalorder.service.rows.defaults import CONSTANT_SQL
 from totalorder.service.rows.tables import Field, Table, refusal, refuse_all
 
@@ -275,11 +273,14 @@ def create_tables(connection: Connection, tables: Iterable[Table]) -> None:
     dialect = connection.dialect
     inspector = inspect(connection)
     missing = [table for table in tables if not inspector.has_table(table.sql.name, table.sql.schema)]
-    for table in sorted(missing, key=lambda table: table.order):
-        if dialect.name in ("mysql", "mariadb"):
-            table.sql.dialect_options[dialect.name].setdefault("collate", _EXACT_COLLATION)
-        table.sql.create(connection, checkfirst=True)
+    for table in missing if dialect.name in ("mysql", "mariadb") else ():
+        table.sql.dialect_options[dialect.name].setdefault("collate", _EXACT_COLLATION)
 
-    for key in (key for table in missing for key in table.sql.foreign_key_constraints):
-        if key.use_alter and dialect.supports_alter and is_created(key, dialect.name):  # CREATE TABLE has omitted it
-            connection.execute(AddConstraint(copy(key)))  # it marks its argument to be omitted everywhere
+    # `create_all` adds the foreign keys of a cycle afterwards, and marks them to be omitted from every CREATE TABLE.
+    rules = {key: key._create_rule for table in missing for key in table.sql.foreign_key_constraints}
+    try:
+        for metadata in dict.fromkeys(table.sql.metadata for table in missing):
+            metadata.create_all(connection, [table.sql for table in missing if table.sql.metadata is metadata])
+    finally:
+        for key, rule in rules.items():
+            key._create_rule = rule

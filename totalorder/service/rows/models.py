@@ -14,7 +14,7 @@ from totalorder.errors import Error, SettingsError
 from totalorder.service.rows.columns import Unsupported
 from totalorder.service.rows.defaults import Constant, Make, make_of_function
 from totalorder.service.rows.plain import plain_class, why_not_built, why_not_plain
-from totalorder.service.rows.tables import Field, Table, declare_remedy, refusal, refuse_all
+from totalorder.service.rows.tables import Field, Table, declare_remedy, parents_first, refusal, refuse_all
 
 _FROM_FACTORY = "totalorder.from_factory"
 
@@ -220,7 +220,8 @@ def _unrelated(mappers: list[Mapper[Any]]) -> Iterator[tuple[Mapper[Any], Mapper
     related = {
         frozenset((it.parent.base_mapper, it.mapper.base_mapper)) for each in mappers for it in each.relationships
     }
-    order = {table: index for each in {it.metadata for it in bases} for index, table in enumerate(each.sorted_tables)}
+    listings = map(parents_first, {table.metadata for table in bases})
+    order = {table: index for listing in listings for index, table in enumerate(listing)}
     for table, child in bases.items():
         for referred in (key.referred_table for key in table.foreign_key_constraints):
             parent = bases.get(referred, child)

@@ -8,6 +8,7 @@ from zlib import crc32
 
 import sqlalchemy
 from sqlalchemy import Column, PrimaryKeyConstraint, UniqueConstraint, types
+from sqlalchemy.schema import sort_tables_and_constraints
 
 from totalorder.errors import Error, EventRejected, SettingsError
 from totalorder.service.rows import columns
@@ -63,7 +64,7 @@ class Table:
         self.model: Any = mapper and source
         self.sql: sqlalchemy.Table = source if mapper is None else mapper.local_table
         self.name = self.sql.fullname
-        self.order = self.sql.metadata.sorted_tables.index(self.sql)
+        self.order = parents_first(self.sql.metadata).index(self.sql)
         self.row_class: Any = None
 
         names = {column: each.key for each in mapper.column_attrs for column in each.columns} if mapper else {}
@@ -128,7 +129,9 @@ class Table:
             except Left:
                 left.add(field.name)
             except Unsupported as unsupported:
-                self.refusals.append(refusal(column, unsupported.args[0], declare_remedy(self.model, field.name)))
+                self.refusals.append(
+                    refusal(column, unsupported.args[0], declare_remedy(self.model or self.sql, field.name))
+                )
 
     def counter_of(self, field: Field) -> str:
         """Return the name of the counter that numbers a field."""
@@ -217,6 +220,12 @@ class Table:
         return error
 
 
+def parents_first(metadata: sqlalchemy.MetaData) -> list[sqlalchemy.Table]:
+    """Return `sorted_tables`, without its warning about tables that refer to each other."""
+    by_name = sorted(metadata.tables.values(), key=lambda table: table.key)
+    return [table for table, _ in sort_tables_and_constraints(by_name) if table is not None]
+
+
 def refusal(column: Column[Any], why: str, remedy: str) -> SettingsError:
     """Return the error for a column that would let replicas differ."""
     return SettingsError(
@@ -224,9 +233,9 @@ def refusal(column: Column[Any], why: str, remedy: str) -> SettingsError:
     )
 
 
-def declare_remedy(model: type | None, name: str) -> str:
+def declare_remedy(owner: type | sqlalchemy.Table, name: str) -> str:
     """Return the remedy for a default that varies."""
-    column = f"table.c.{name}" if model is None else f"{model.__name__}.{name}"
+    column = f"{owner.__name__}.{name}" if isinstance(owner, type) else f"metadata.tables[{owner.key!r}].c.{name}"
     return f"Compute it from state.time or state.new_uuid(), with defaults={{{column}: lambda state: …}}"
 
 
