@@ -4,10 +4,11 @@ Applications wrap these in lambdas and helpers, so a function is recognised by w
 """
 
 import re
+import sys
 import time
 from collections.abc import Callable
 from copy import deepcopy
-from datetime import UTC, date, datetime, timedelta
+from datetime import UTC, date, datetime, time as time_of_day, timedelta
 from typing import Any, Protocol
 from uuid import UUID
 
@@ -24,6 +25,7 @@ _CLOCK_SQL = re.compile(rf"{_NOW}(?:attimezone'utc')?|timezone'utc',{_NOW}|date(
 _UUID_SQL = re.compile(r"gen_random_uuid|uuid_generate_v[14]|uuid(?:v[47])?")
 _DECORATION = re.compile(r"::\w+|[\s()]")
 _UUID_TEXTS: tuple[Callable[[UUID], str], ...] = (str, lambda value: value.hex)
+_READINGS = re.compile(r"(?:datetime|date)\.(?:now|utcnow|today)|time(?:_ns)?|gmtime|localtime|urandom")
 _PROBES = 8
 _NEAR_S = 5.0
 _IMPORT_TIME = timedelta(hours=1)
@@ -99,9 +101,9 @@ def make_of(generator: Any, column_type: types.TypeEngine[Any]) -> Make:
 def make_of_function(function: Callable[[], Any]) -> Make:
     """Return the Make for a function without arguments. Raises Unsupported."""
     first, *others = (function() for _ in range(_PROBES))
-    if (clock := _clock_like(first)) is not None:
+    if (clock := _clock_like(first, function)) is not None:
         return clock
-    if not isinstance(first, date) and all(other == first for other in others):
+    if not isinstance(first, date) and all(other == first for other in others) and not _reads_clock(function):
         return Constant(function)
 
     if isinstance(first, UUID):
@@ -114,7 +116,21 @@ def make_of_function(function: Callable[[], Any]) -> Make:
     raise Unsupported("has a default that varies, and is neither the time nor a UUID")
 
 
-def _clock_like(value: object) -> Make | None:
+def _reads_clock(function: Callable[[], Any]) -> bool:
+    """Return whether a function reads a clock or entropy. Probes miss a value that changes slowly, such as the year."""
+    if sys.getprofile() is not None:  # a profiler cannot always be restored
+        return False
+
+    names: list[str] = []
+    sys.setprofile(lambda _, event, called: names.append(called.__qualname__) if event == "c_call" else None)
+    try:
+        function()
+    finally:
+        sys.setprofile(None)
+    return any(map(_READINGS.fullmatch, names))
+
+
+def _clock_like(value: object, function: Callable[[], Any]) -> Make | None:
     """Return a Make that gives the event's time in the form of this value, if that is the present time."""
     now_s = time.time()
     if isinstance(value, datetime):
@@ -125,6 +141,11 @@ def _clock_like(value: object) -> Make | None:
     if isinstance(value, date):
         is_today = value in (date.today(), datetime.now(UTC).date())  # noqa: DTZ011
         return _DATE if is_today else None
+
+    if isinstance(value, time_of_day) and value.tzinfo is None:
+        days = date.today(), datetime.now(UTC).date()  # noqa: DTZ011
+        is_now = any(_clock_like(datetime.combine(day, value), function) for day in days)
+        return Clock(datetime.time) if is_now and _reads_clock(function) else None
 
     if type(value) in (int, float):
         number: Any = value
