@@ -1,13 +1,14 @@
 """A State for `totalorder.testing.make_state`: a Session on SQLite in memory, which serves several events."""
 
 import json
+import re
 import warnings
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from datetime import datetime, timedelta
 from typing import Any, NoReturn, TypeVar
 
-from sqlalchemy import StaticPool, create_engine, inspect
+from sqlalchemy import ARRAY, Dialect, PickleType, StaticPool, create_engine, inspect
 from sqlalchemy.exc import CompileError, SAWarning
 from sqlalchemy.orm import Session
 
@@ -16,6 +17,7 @@ from totalorder.service.handlers import Handler
 from totalorder.service.outbox import Output, outputs_in, records_of
 from totalorder.service.own_tables import OwnTables
 from totalorder.service.rows.catalog import Constraints
+from totalorder.service.rows.defaults import CONSTANT_SQL
 from totalorder.service.rows.models import Model, Models
 from totalorder.service.rows.queries import dialect_for_handlers
 from totalorder.service.rows.violations import could_commit, is_violation, refused
@@ -28,6 +30,7 @@ from totalorder.service.timers import check_timer_name, name_and_key
 from totalorder.subscriber.event import Event
 
 T = TypeVar("T")
+_CAST = re.compile(r"::[^']+$")
 
 
 class ScratchState(SessionState):
@@ -145,6 +148,8 @@ class _ScratchRun(Run):
         self._rules = rules
         engine = create_engine("sqlite://", poolclass=StaticPool)
         _allow_any_type(engine.dialect.type_compiler_instance)
+        _allow_any_default(engine.dialect)
+        engine.dialect.colspecs = {**engine.dialect.colspecs, ARRAY: _PickledArray}
         shared = engine.connect()
         shared.exec_driver_sql("PRAGMA foreign_keys = ON")
         shared.exec_driver_sql("BEGIN")
@@ -179,6 +184,25 @@ class _ScratchRun(Run):
     def interrupt(self, error: Exception | None = None) -> NoReturn:
         assert error is not None, "only a dry run is interrupted without one"
         raise refused(error) if is_violation(error) else error
+
+
+class _PickledArray(ARRAY):  # type: ignore[type-arg]
+    def bind_processor(self, dialect: Dialect) -> Any:
+        return PickleType().bind_processor(dialect)
+
+    def result_processor(self, dialect: Dialect, coltype: object) -> Any:
+        return PickleType().result_processor(dialect, coltype)
+
+
+def _allow_any_default(dialect: Any) -> None:
+    """Keep only constant defaults, without PostgreSQL's casts. The order gives the others their values."""
+
+    class Compiler(dialect.ddl_compiler):  # type: ignore[misc]
+        def get_column_default_string(self, column: Any) -> str | None:
+            sql = super().get_column_default_string(column)
+            return _CAST.sub("", sql) if sql and CONSTANT_SQL.fullmatch(sql) else None
+
+    dialect.ddl_compiler = Compiler
 
 
 def _allow_any_type(compiler: Any) -> None:
