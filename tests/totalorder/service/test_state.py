@@ -130,14 +130,14 @@ def test_a_handler_cannot_hide_a_failure_of_the_database(catches, domain, url):
         except catches:
             return None
 
-    def fail_once(connection, cursor, statement, *_):
+    def fail_once(cursor, statement, *_):
         if "FROM accounts" in statement and not failures:
             failures.append(statement)
             raise sqlite3.OperationalError("disk I/O error")
 
     failures = []
     service = service_of(domain, url, handle)
-    sa.event.listen(service.engine, "before_cursor_execute", fail_once)
+    sa.event.listen(service.engine, "do_execute", fail_once)
     domain.publish("events", {"to": "ann", "amount": 1})
     domain.run_until_idle(service.run)
     assert (len(failures), sql(url, "SELECT * FROM accounts")) == (1, [("ann", 1)])
