@@ -20,7 +20,6 @@ from totalorder.kafka.kafka_python import clients
 from totalorder.local.java import SHORT_RUN
 
 pytestmark = [pytest.mark.spark, pytest.mark.timeout(2400), pytest.mark.usefixtures("submitting")]
-IN_CI = "4.1.1"
 
 
 def flags(domain, checkpoint):
@@ -31,9 +30,8 @@ def sequence(domain, checkpoint, *more):
     return Job(TOTALORDER, "sequence", *QUICK, *flags(domain, checkpoint), *more)
 
 
-@pytest.mark.parametrize(
-    "version", [IN_CI, *(pytest.param(each, marks=pytest.mark.long) for each in ("4.0.1", "4.2.0", "4.3.0"))]
-)
+@pytest.mark.long
+@pytest.mark.parametrize("version", ["4.0.1", "4.1.1", "4.2.0", "4.3.0"])
 def test_a_killed_sequencer_lineage_the_audits_and_the_source(version, domain, tmp_path, monkeypatch):
     submit = (sparks.select(version, monkeypatch), "--master", "local[2]", "--driver-java-options", SHORT_RUN)
     monkeypatch.chdir(tmp_path)

@@ -1,10 +1,11 @@
-"""The short form of `make outage`."""
+"""The short form of `make outage`. In CI, test_live.py and the simulations run without the job."""
 
 import outage
 import pytest
 from harness.postgres import NotFound
 
 
+@pytest.mark.long
 @pytest.mark.broker
 @pytest.mark.spark
 @pytest.mark.timeout(900)

@@ -30,6 +30,9 @@ def markers_of(item: pytest.Item) -> list[str]:
 
 
 def share_of(items: list[pytest.Item], number: int) -> list[pytest.Item]:
-    """Return one of the shares of the long tier. They get its tests in turn, so that they take a similar time."""
-    tier = [item for item in items if item.get_closest_marker("long")]
+    """Return one of the shares of the long tier. They get its tests in turn, so that they take a similar time.
+
+    A long test with Spark can take ten minutes, so it is in none.
+    """
+    tier = [item for item in items if item.get_closest_marker("long") and not item.get_closest_marker("spark")]
     return tier[number % SHARES :: SHARES]

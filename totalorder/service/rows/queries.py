@@ -99,7 +99,7 @@ class _Compiler(SQLCompiler):
 
     visit_tablesample = visit_over
 
-    def visit_column(self, column: Any, *arguments: Any, **keywords: Any) -> str:  # type: ignore[override]
+    def visit_column(self, column: Any, *arguments: Any, **keywords: Any) -> str:
         if column.is_literal and not _HARMLESS_TEXT.fullmatch(column.name):
             self.visit_textclause()
         return super().visit_column(column, *arguments, **keywords)
@@ -110,7 +110,7 @@ class _Compiler(SQLCompiler):
         self.used_tables.add(table.fullname)
         return super().visit_table(table, *arguments, **keywords)  # type: ignore[no-untyped-call]
 
-    def visit_function(self, func: Any, *arguments: Any, **keywords: Any) -> str:  # type: ignore[override]
+    def visit_function(self, func: Any, *arguments: Any, **keywords: Any) -> str:
         name = func.name.lower()
         if name not in FUNCTIONS:
             refuse(f"calls {name}()", f"{_IN_PYTHON}. Queries may call {', '.join(FUNCTIONS)}")
@@ -147,7 +147,7 @@ class _Compiler(SQLCompiler):
         ordered._order_by_clauses = tuple(it for term in terms for it in self._clauses(term, is_distinct=is_distinct))
         return ordered
 
-    def visit_compound_select(self, compound: Any, *arguments: Any, **keywords: Any) -> Any:
+    def visit_compound_select(self, compound: Any, *arguments: Any, **keywords: Any) -> Any:  # type: ignore[override]
         if not self.stack or compound._has_row_limiting_clause:
             self._limits += [compound._limit_clause, compound._offset_clause]
             columns = enumerate(compound.selected_columns, 1)
