@@ -172,6 +172,7 @@ class SessionState(State):
 
     def _changes(self) -> list[Change]:
         """Commit the Session. Only the counters are left for the workspace."""
+        self._session.flush()  # a commit would not find JSON that is changed in place
         self._session.commit()
         for rows, key, before, after in self._writes.journal:
             self._note_written(rows, key, before, after)
