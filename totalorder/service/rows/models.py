@@ -44,6 +44,7 @@ class Model:
             for each in mapper.relationships
         )
         self.json_names = [name for name, _, field in self.columns if field.is_exact and field.codec.kind == "json"]
+        self.update_names = [name for name, table, field in self.columns if field.name in table.updates]
 
         self.refusals: list[SettingsError] = []
         self.factories: dict[str, Make] = {}

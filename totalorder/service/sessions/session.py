@@ -13,7 +13,7 @@ from sqlalchemy.orm import (
     make_transient_to_detached,
     unitofwork,
 )
-from sqlalchemy.orm.attributes import flag_modified
+from sqlalchemy.orm.attributes import flag_modified, set_committed_value
 
 from totalorder.service.rows.columns import WrongType
 from totalorder.service.rows.models import Model, Models, is_from_factory
@@ -40,6 +40,7 @@ def _class_of(made: type[Session], wanted: type[Session]) -> type:
     event.listen(own, "transient_to_pending", lambda session, row: session._event.note_new(row))
     event.listen(own, "loaded_as_persistent", lambda session, row: session._event.watch(row))
     event.listen(own, "before_flush", lambda session, flush, _: session._event.prepare(session, flush))
+    event.listen(own, "after_flush", lambda session, _: session._event.note_updates(session))
     event.listen(own, "after_flush_postexec", lambda session, _: session._event.refresh(session))
     return own
 
@@ -67,6 +68,12 @@ class EventSession(Session):
         """See Session."""
         self._event.flag_json()
         super().flush(objects)
+
+    def _register_altered(self, states: Iterable[Any]) -> None:
+        """A bulk UPDATE passes the rows that it has matched."""
+        super()._register_altered(states)
+        if not self._flushing:
+            self._event.expire_updates(self, [state.obj() for state in states])
 
     def _identity_lookup(self, mapper: Mapper[Any], primary_key_identity: Any, *arguments: Any, **keywords: Any) -> Any:
         """`get` and a many-to-one relationship look here before they send a SELECT."""
@@ -131,6 +138,8 @@ class _Event:
         self._watched: dict[int, tuple[Any, dict[str, str]]] = {}
         """The rows with JSON, and its text."""
         self._flushed: list[Any] = []
+        self._updated: list[Any] = []
+        """The rows of a flush that get a value from `onupdate`."""
 
     def note_new(self, row: Any) -> None:
         model = self.models.of(type(row))
@@ -159,6 +168,8 @@ class _Event:
             self._translate(row)
         for row in new:
             self.complete(row)
+        self._updated = []
+        self.note_updates(session)
         if self.models.unrelated:
             self._order(flush, [*self._flushed, *session.deleted])
 
@@ -177,19 +188,30 @@ class _Event:
                 flush.dependencies.add((_SAVE_ALL(flush, child), _DELETE_ALL(flush, parent)))
                 flush.dependencies.add((_DELETE_ALL(flush, child), _DELETE_ALL(flush, parent)))
 
+    def note_updates(self, session: Session) -> None:
+        """Call it before and after a flush, which forgets an assigned SQL expression, and may change foreign keys."""
+        for row in session.dirty:
+            if self.models.of(type(row)).update_names and session.is_modified(row, include_collections=False):
+                self._updated.append(row)
+
     def refresh(self, session: Session) -> None:
         """Show the rows of a flush what it has written."""
-        for row in self._flushed:
-            model = self.models.of(type(row))
-            if (table := model.table) is not None and table.is_exact and self._is_plain:
+        self.expire_updates(session, self._updated)
+        for row in self._flushed if self._is_plain else ():
+            if (table := self.models.of(type(row)).table) is not None and table.is_exact:
                 key = _exact_key(table, inspect(row).identity or (None,))
-                if stored := self.state._run.workspace.by_table[table].known.get(key):
-                    row.__dict__.update(table.unshown(stored))
-                    continue
-            names = [name for name, table, field in model.columns if field.name in table.updates]
-            if names and row in session:
-                session.expire(row, names)
+                stored = self.state._run.workspace.by_table[table].known.get(key)
+                for name, value in table.unshown(stored).items() if stored else ():
+                    set_committed_value(row, name, value)
         self._flushed = []
+
+    def expire_updates(self, session: Session, rows: Iterable[Any]) -> None:
+        """SQLAlchemy does not learn of the values that replace those of `onupdate`."""
+        for row in rows:
+            found = inspect(row)
+            names = [name for name in self.models.of(type(row)).update_names if name not in found.committed_state]
+            if names and found.persistent:
+                session.expire(row, names)
 
     # --- rows, and JSON that is changed in place ----------------------------------------------------------------------
 
