@@ -43,7 +43,7 @@ class State:
     For a test of a handler, `totalorder.testing.make_state` creates one without a server.
     """
 
-    __slots__ = ("_by_class", "_effects", "_open", "_run", "_savepoint", "_workspace", "_written")
+    __slots__ = ("_by_class", "_effects", "_open", "_replaced", "_run", "_savepoint", "_workspace", "_written")
 
     def __init__(self, run: Run) -> None:
         self._run = run
@@ -55,6 +55,8 @@ class State:
         """Set if a query has needed this event's own changes to be written."""
         self._written: dict[tuple[Rows, Any], Change] = {}
         """The changes that are written, each from the row before the event."""
+        self._replaced: set[tuple[Table, Any]] = set()
+        """The keys whose new row replaces a deleted one. That is written as an UPDATE, but without `onupdate`."""
         self._effects: list[Effect] = []
 
     @staticmethod
@@ -150,6 +152,8 @@ class State:
             key = table.new_key(row)
 
         if (opened := self._open.get((rows, key))) is not None:
+            if opened[0] is None:
+                self._replaced.add((table, key))
             if opened[0] is None or opened[0] is row:
                 opened[0] = row
                 return row
@@ -346,6 +350,7 @@ class State:
             self._workspace.flush_models()
 
         self._run.guarded(write)
+        self._replaced.clear()
         for rows, key, before, after in changes:
             self._note_written(rows, key, before, after)
             opened = self._open[rows, key]
@@ -364,7 +369,7 @@ class State:
                 after = None
             elif before is not None:
                 after = table.changed(before, row.__dict__)
-                if table.updates and after is not before:
+                if table.updates and after is not before and (table, key) not in self._replaced:
                     due = [name for name in table.updates if after[name] == before[name]]
                     after |= {name: table.stores[name](table.updates[name](self)) for name in due}
             elif (after := table.stored(row.__dict__)).get(table.key_name) != key and table.key_of(after) != key:
@@ -401,6 +406,7 @@ class State:
             if row is not None:
                 row.__dict__.clear()
         self._open.clear()
+        self._replaced.clear()
         self._effects.clear()
 
 

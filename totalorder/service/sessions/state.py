@@ -93,6 +93,7 @@ class SessionState(State):
         if found.deleted:
             make_transient(row)
         if found.key is not None:
+            self._note_replaced(own, row, found.key)
             self._session.add(row)
             self._held[found.key] = row
             return row
@@ -103,6 +104,7 @@ class SessionState(State):
             key = identity[1]
             if self.get(own.mapper.base_mapper.class_, key[0] if len(key) == 1 else key) not in (None, row):
                 raise duplicate(own.columns[0][1])
+            self._note_replaced(own, row, identity)
             self._held[identity] = row
 
         for name, table, field in own.columns:
@@ -113,6 +115,11 @@ class SessionState(State):
                 flag_modified(row, name)  # if it replaces a deleted row, the flush writes only these
         self._session.add(row)
         return row
+
+    def _note_replaced(self, own: Model, row: Any, identity: Any) -> None:
+        is_deleted = self._session.identity_map.get(identity) in self._session.deleted
+        if is_deleted and own.table is not None and own.table.is_exact:
+            self._replaced.add((own.table, own.table.new_key(row)))
 
     def _identity(self, own: Model, row: Any) -> Any:
         """Return a new row's identity, or None if a relationship has yet to complete its key."""
@@ -150,6 +157,7 @@ class SessionState(State):
         """See State."""
         check_select(statement)
         self._session.flush()
+        self._replaced.clear()
         self._held = {identity: row for identity, row in self._held.items() if row is not None}
         result = self._session.execute(statement)
         if result._unique_filter_state is not None:  # it has joined a collection

@@ -173,7 +173,7 @@ class Writes:
 
     def _updated(self, table: Table, parameters: Parameters, before: Stored | None) -> Stored | None:
         after = (before or {}) | self._convert(table, parameters)
-        is_changed = after != before
+        is_changed = after != before and (table, before and table.key_of(before)) not in self._state._replaced
         for name, make in table.updates.items():
             field = table.by_name[name]
             if self._is_plain and before is not None:
