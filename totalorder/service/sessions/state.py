@@ -158,6 +158,8 @@ class SessionState(State):
         check_select(statement)
         self._session.flush()
         self._replaced.clear()
+        if self._writes.has_unseen_effects and not self._run.is_old():
+            self._reload()
         self._held = {identity: row for identity, row in self._held.items() if row is not None}
         result = self._session.execute(statement)
         if result._unique_filter_state is not None:  # it has joined a collection
@@ -166,6 +168,20 @@ class SessionState(State):
         first, *others = statement.column_descriptions
         is_rows = not others and first["expr"] is first.get("entity")
         return list(result.scalars()) if is_rows else list(map(tuple, result))
+
+    def _reload(self) -> None:
+        """Show the handler's rows what triggers and cascades have done. A deleted row keeps its last values."""
+        self._writes.has_unseen_effects = False
+        for row in list(self._session.identity_map.values()):
+            own = self._models.of(type(row))
+            documents = {name: row.__dict__[name] for name in own.json_names if name in row.__dict__}
+            if self._session.get(type(row), inspect(row).identity, populate_existing=True) is None:
+                self._session._remove_newly_deleted([inspect(row)])
+                self._held[inspect(row).key] = None
+
+            for name, document in documents.items():
+                if document == row.__dict__.get(name):
+                    set_committed_value(row, name, document)  # the handler may still change it through an alias
 
     def _with_session(self, function: Any, payload: object) -> Any:
         """Call a handler that takes the Session. The rows in its result have their keys and values."""

@@ -28,6 +28,7 @@ class Writes:
 
     Attributes:
         journal: The change of each row by each statement.
+        has_unseen_effects: Whether a trigger or a cascade may have changed rows since the State has reset this.
     """
 
     def __init__(self, state: State, *, is_plain: bool) -> None:
@@ -36,6 +37,7 @@ class Writes:
         self._workspace = state._run.workspace
         self._is_plain = is_plain
         self._has_effects = False
+        self.has_unseen_effects = False
         self.journal: list[Change] = []
 
     def undo(self, length: int) -> None:
@@ -70,6 +72,7 @@ class Writes:
         if finish is not None:
             self._run.guarded(finish)
         if rows.constraints.has_effects:
+            self.has_unseen_effects = True
             self._workspace.forget_models()
         return result
 
