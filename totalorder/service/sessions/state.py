@@ -68,7 +68,7 @@ class SessionState(State):
 
         if identity not in self._held:
             with self._session.no_autoflush:
-                self._held[identity] = self._session.get(model, key) or self._pending(identity)
+                self._held[identity] = self._session.get(model, key)
         row = self._held[identity]
         if row is None and self._session.new:
             row = self._pending(identity)
@@ -102,7 +102,8 @@ class SessionState(State):
         self._session._event.complete(row)
         if (identity := self._identity(own, row)) is not None:
             key = identity[1]
-            if self.get(own.mapper.base_mapper.class_, key[0] if len(key) == 1 else key) not in (None, row):
+            holder: object = self.get(own.mapper.base_mapper.class_, key[0] if len(key) == 1 else key)
+            if holder is not None and holder is not row:
                 raise duplicate(own.columns[0][1])
             self._note_replaced(own, row, identity)
             self._held[identity] = row
