@@ -293,13 +293,18 @@ class State:
             self._run.guarded(self._workspace.flush_models)
             highest = self._run.guarded(lambda: self._workspace.connection.scalar(select(func.max(field.column))))
             start = getattr(field.column.identity or field.column.default, "start", None) or 1
-            return max(int(highest or 0), start - 1)
+            earlier = (row[field.name] for rows, _, row, _ in self._journal() if row and rows.table is table)
+            return max(int(highest or 0), start - 1, *filter(None, earlier))  # a rollback may restore a deleted row
 
         if given is None:
             return self._advance(table.counter_of(field), find_first)
         counter = self._counter(table.counter_of(field), find_first)
         counter.value = max(counter.value, table.stores[field.name](given))
         return given
+
+    def _journal(self) -> Iterable[Change]:
+        """Return the changes that this event has written."""
+        return self._written.values()
 
     # --- plain rows ---------------------------------------------------------------------------------------------------
 

@@ -195,6 +195,9 @@ class SessionState(State):
                 self._session.refresh(row)
         return result
 
+    def _journal(self) -> list[Change]:
+        return self._writes.journal
+
     def _changes(self) -> list[Change]:
         """Commit the Session. Only the counters are left for the workspace."""
         self._session.flush()  # a commit would not find JSON that is changed in place
