@@ -86,6 +86,7 @@ class ScratchState(SessionState):
         self._run.failure = None
         self._session.rollback()
         self._finish(None)
+        self._run.failure = None
 
     def _finish(self, changes: Any) -> None:
         self._connection.end_event(is_kept=changes is not None)

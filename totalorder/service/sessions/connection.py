@@ -47,6 +47,7 @@ class EventConnection(Connection):
         """Allow writes until `end_event`."""
         self._writes = writes
         self._marks = [_Mark(0), _Mark(0)]
+        self._aborted = None
         self._has_savepoints = has_savepoints
         self._shows_violations = shows_violations
 
