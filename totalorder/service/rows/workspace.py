@@ -322,4 +322,6 @@ def _step(table: Table, before: Stored | None, after: Stored | None) -> _Step:
         return _Step(table, "delete", (), before)
     if before is None:
         return _Step(table, "insert", (), after)
-    return _Step(table, "update", tuple(name for name in table.value_names if after[name] != before[name]), after)
+    # SQLAlchemy would call the model's own `onupdate` for a column that the statement omits.
+    names = tuple(name for name in table.value_names if after[name] != before[name] or name in table.updates)
+    return _Step(table, "update", names, after)
