@@ -1,60 +1,254 @@
 """Any service, with any batch limit and any crashes, equals one that commits each event through the plain ORM."""
 
 import json
+from contextlib import nullcontext, suppress
+from datetime import UTC, datetime, timedelta
+from functools import wraps
 
 import pytest
 import sqlalchemy as sa
-from services.databases import ALL, sql
-from services.programs import Program, Refused, replay
+from services.databases import ALL, on, sql
+from services.programs import SessionProgram, StateProgram
+from services.running import Account, model_with, outcomes, service_of
+from sqlalchemy.orm import Session
 
 import totalorder as to
+from totalorder.service import kept
 from totalorder.service.batches import batch
 from totalorder.service.rows import workspace
+from totalorder.testing import MemoryDomain, make_state
+
+KINDS = (*ALL, "postgresql+psycopg2")
 
 
-def run_with_crashes(program, domain, url):
+@pytest.fixture
+def small_parts(monkeypatch):
+    """Let small batches have parts, and write early."""
+    monkeypatch.setattr(batch, "_PART", 5)
+    monkeypatch.setattr(workspace, "_MIN_EARLY_ROWS", 1)
+
+
+def run_with_crashes(program, domain, url, options):
     rng = program.rng
     calls_left = 0
 
-    def handle(event: dict, state):
+    @wraps(program.handle)
+    def handle(event, state):
         nonlocal calls_left
         result = program.handle(event, state)
         if (calls_left := calls_left - 1) == 0:
             domain.crash()
         return result
 
-    for crashes_after in (*(rng.randint(1, 150) for _ in range(rng.randint(0, 2))), -1):
+    for crashes_after in (*(rng.randint(1, len(program.events)) for _ in range(rng.randint(0, 2))), -1):
         calls_left = crashes_after
         where = {"domain": "shop", "bootstrap_servers": domain.bootstrap_servers}
         size = rng.choice([1, 7, 40, 10_000, 10_000])
-        service = to.Service("drawn", models=program.base, database=url, batch_size=size, **where)
-        service.on("events", rejects=Refused)(handle)
+        service = to.Service("drawn", models=program.base, database=url, batch_size=size, **where, **options)
+        service.on("events", rejects=program.rejects)(handle)
         domain.run_until_idle(service.run, timeout_s=30)
 
 
-@pytest.mark.slow
-@pytest.mark.filterwarnings("ignore:New instance .* conflicts with persistent instance")
-@pytest.mark.parametrize("kind", ALL)
-@pytest.mark.parametrize("seed", range(24))
-def test_tables_and_results_equal_those_of_single_transactions(seed, kind, databases, domain, monkeypatch):
-    monkeypatch.setattr(batch, "_PART", 5)  # so that these small batches have parts, and write early
-    monkeypatch.setattr(workspace, "_MIN_EARLY_ROWS", 1)
-    program = Program(f"{seed}{kind}", kind)
-    url = databases.new(kind)
-    replica = sa.create_engine(url, poolclass=sa.NullPool)
-    reference = sa.create_engine(databases.new("postgresql"), connect_args={"options": "-c timezone=UTC"})
-    program.create(replica)
+def run(program, url, times, options):
+    """Each run has its own domain. In a shared one, the history would pass the first run's rejections on."""
+    engine = sa.create_engine(url, poolclass=sa.NullPool)
+    program.create(engine)
+    with MemoryDomain(domain="shop", raise_errors=False) as domain:
+        for number, (value, time) in enumerate(zip(program.events, times, strict=True)):
+            headers = {"totalorder.request": f"3600:{number:03}"}
+            domain.publish("events", value, headers=headers, timestamp_ms=round(time.timestamp() * 1_000))
+        run_with_crashes(program, domain, url, options)
+
+    found = sql(url, "SELECT rejection, result FROM totalorder_drawn_requests ORDER BY id")
+    [(digest,)] = sql(url, "SELECT value FROM totalorder_drawn_counters WHERE name = 'digest'")
+    return [(kind, json.loads(bytes(result))) for kind, result in found], program.tables(engine), digest
+
+
+def check(program, kind, databases, ways):
+    """Run a program with each set of options. All runs must equal the ORM's, and have one digest."""
+    start = datetime.now(UTC).replace(microsecond=0) - timedelta(minutes=5)
+    times = [start + timedelta(milliseconds=1_001 * (number // 3)) for number in range(len(program.events))]
+    options = {"options": "-c timezone=UTC"}
+    reference = sa.create_engine(databases.new("postgresql"), poolclass=sa.NullPool, connect_args=options)
     program.create(reference)
-
-    for number, value in enumerate(program.events):
-        domain.publish("events", value, headers={"totalorder.request": f"3600:{number}"})
-    run_with_crashes(program, domain, url)
-
-    expected = replay(program, reference)
-    found = sql(url, "SELECT id, rejection, result FROM totalorder_drawn_requests")
-    results = {int(number): None if rejection else json.loads(result) for number, rejection, result in found}
-    for number, result in enumerate(expected):
-        assert results[number] == result, (number, program.events[number])
-    assert program.tables(replica) == program.tables(reference)
+    expected = program.replay(reference, [time.replace(tzinfo=None) for time in times])
     assert 0 < expected.count(None) < len(expected) * 3 // 4
-    reference.dispose()
+
+    digests = set()
+    for way in ways:
+        found, tables, digest = run(program, databases.new(kind), times, way)
+        for event, (rejection, result), wanted in zip(program.events, found, expected, strict=True):
+            assert rejection != kept.FAILED, (way, event)
+            assert (None if rejection else result) == wanted, (way, event, rejection)
+        assert tables == program.tables(reference), way
+        digests.add(digest)
+    assert len(digests) == 1
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("small_parts")
+@pytest.mark.filterwarnings("ignore:New instance .* conflicts with persistent instance")
+@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("seed", range(8))
+def test_plain_rows_and_a_session_equal_single_transactions_and_each_other(seed, kind, databases):
+    check(StateProgram(f"{seed}{kind}", kind), kind, databases, [{}, {"context": nullcontext}])
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("small_parts")
+@pytest.mark.filterwarnings("ignore::sqlalchemy.exc.SAWarning")
+@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("seed", range(8))
+def test_a_handler_that_takes_a_session_equals_single_transactions(seed, kind, databases):
+    program = SessionProgram(f"{seed}{kind}")
+    check(program, kind, databases, [{"sessions": program.sessions}] * (2 if kind == "sqlite" else 1))
+
+
+# --- cases that the programs do not draw ------------------------------------------------------------------------------
+
+
+def stock_with(url, *, has_trigger):
+    program = StateProgram(0, "sqlite", reference="cascade", rules={"trigger"} if has_trigger else set())
+    program.create(sa.create_engine(url, poolclass=sa.NullPool))
+    sql(url, "INSERT INTO stock VALUES (1, 5, NULL, 0)", "INSERT INTO lines_of_stock VALUES (1, 1)")
+    return program
+
+
+@on(*ALL)
+@pytest.mark.parametrize("batch_size", [1, 100])
+def test_a_row_that_a_handler_holds_does_not_outlive_a_cascade(batch_size, domain, url):
+    program = stock_with(url, has_trigger=False)
+
+    def handle(deletes: bool, state):
+        line = state.get(program.Line, 1)
+        if deletes:
+            state.delete(state.get(program.Stock, 1))
+            assert state.query(sa.select(program.Line)) == []
+            line.stock = None
+        return [line and line.id, state.get(program.Line, 1) is not None]
+
+    found = outcomes(domain, url, handle, [b"false", b"true", b"false"], models=program.base, batch_size=batch_size)
+    assert found == [[1, True], [1, False], [None, False]]
+    assert sql(url, "SELECT * FROM lines_of_stock") == []
+
+
+@on(*ALL)
+def test_a_row_that_a_handler_holds_does_not_undo_a_trigger(domain, url):
+    program = stock_with(url, has_trigger=True)
+
+    def handle(amount: int, state):
+        total = state.get(program.Total, 1)
+        state.get(program.Stock, 1).quantity += amount
+        state.query(sa.select(program.Stock.id))
+        total.moved += 100
+        return total.moved
+
+    assert outcomes(domain, url, handle, [1, 2], models=program.base) == [101, 203]
+
+
+@on(*ALL)
+@pytest.mark.parametrize("catches", [False, True])
+def test_a_violation_on_a_session_rejects_only_its_own_timer(catches, domain, url):
+    thing = model_with(id=sa.Column(sa.Integer, primary_key=True), name=sa.Column(sa.String(9), unique=True))
+
+    def schedule(keys: list[str], session: Session):
+        for key in keys:
+            to.State.of(session).set_timer("add", key, timedelta(minutes=5))
+
+    def add(key: str, session: Session):
+        session.add(thing(name=key))
+        session.commit()
+        to.State.of(session).set_timer("add", f"after {key}", timedelta(days=1))
+        session.add(thing(name=key[0]))
+        try:
+            if catches or key == "a3":
+                session.flush()
+        except sa.exc.IntegrityError:
+            if not catches:
+                raise
+            session.rollback()
+
+    service = service_of(domain, url, schedule, models=[thing])
+    service.on_timer("add")(add)
+    domain.publish("events", ["a1", "a2", "b1", "a3", "c1"])
+    domain.run_until_idle(service.run)
+    domain.advance(timedelta(hours=1))
+    domain.run_until_idle(service.run)
+
+    names = ["a1", "a", "a2", None, "b1", "b", "a3", None, "c1", "c"] if catches else ["a1", "a", "b1", "b", "c1", "c"]
+    assert sql(url, "SELECT id, name FROM things ORDER BY id") == [it for it in enumerate(names, 1) if it[1]]
+    later = [(f'add:"after {name}"',) for name in sorted(filter(None, names)) if len(name) == 2]
+    assert sql(url, "SELECT id FROM totalorder_ledger_timers ORDER BY id") == later
+
+
+@on(*ALL)
+@pytest.mark.parametrize("verb", ["INSERT INTO things", "FROM things", "SAVEPOINT", "ROLLBACK TO"])
+def test_a_handler_that_catches_everything_cannot_hide_an_outage_from_its_session(verb, domain, url):
+    thing = model_with(id=sa.Column(sa.Integer, primary_key=True), name=sa.Column(sa.String(9), unique=True))
+    failures = []
+
+    def handle(names: list[str], session: Session):
+        for name in names:
+            try:
+                session.add(thing(name=name))
+                session.commit()
+                session.scalar(sa.select(sa.func.count(thing.id)))
+            except BaseException:
+                with suppress(BaseException):
+                    session.rollback()
+        return len(names)
+
+    def disconnect_once(connection, cursor, statement, *_):
+        if verb in statement and "max(" not in statement and not failures:
+            failures.append(statement)
+            connection.connection.dbapi_connection.close()
+
+    service = service_of(domain, url, handle, models=[thing])
+    sa.event.listen(service.engine, "before_cursor_execute", disconnect_once)
+    for names in (["a", "a", "b"], ["c"]):
+        domain.publish("events", names)
+    domain.run_until_idle(service.run)
+    assert len(failures) == 1
+    assert sql(url, "SELECT id, name FROM things ORDER BY id") == [(1, "a"), (3, "b"), (4, "c")]
+
+
+def test_a_counter_starts_above_the_rows_that_a_rollback_restores(domain, url):
+    thing = model_with(id=sa.Column(sa.Integer, primary_key=True))
+    thing.metadata.create_all(sa.create_engine(url, poolclass=sa.NullPool))
+    sql(url, "INSERT INTO things VALUES (1), (2), (3)")
+
+    def handle(_: int, session: Session):
+        session.execute(sa.delete(thing))
+        session.add(thing())
+        session.flush()
+        session.rollback()
+        session.add(row := thing())
+        session.flush()
+        return row.id
+
+    assert outcomes(domain, url, handle, [1], models=[thing]) == [5]
+
+
+def test_a_models_own_length_and_equality_do_not_decide_whether_a_row_exists(domain, url):
+    empty = model_with(__len__=lambda _: 0)
+
+    def handle(adds: bool, state):
+        if adds:
+            state.add(empty(id=1))
+            state.add(Account("ann", 0))
+        with pytest.raises(to.EventRejected, match="already has a row"):
+            state.add(Account("ann", 0))
+        return state.get(empty, 1) is not None
+
+    found = outcomes(domain, url, handle, [b"true", b"false"], models=[empty, Account], context=nullcontext)
+    assert found == [True, True]
+
+
+def test_a_state_for_tests_continues_after_a_failed_query():
+    def handle(number: int, session: Session):
+        return session.scalar(sa.select(sa.func.abs(Account.balance + number)))
+
+    state = make_state(Account("ann", -1))
+    with pytest.raises((to.EventRejected, sa.exc.DBAPIError), match=r"overflow|refused"):
+        state.apply(handle, 1 - 2**63)
+    assert state.apply(handle, 3) == 2
