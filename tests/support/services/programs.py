@@ -111,10 +111,11 @@ class Program:
                 taken = numbers.copy()
                 try:
                     with connection.begin():
-                        results.append(self._apply(json.loads(value), connection, taken))
+                        result = self._apply(json.loads(value), connection, taken)
                     numbers = taken
                 except (*self.rejects, sa.exc.DataError, sa.exc.IntegrityError, UnicodeEncodeError):
-                    results.append(None)
+                    result = None
+                results.append(result)
         self._time = None
         return results
 
