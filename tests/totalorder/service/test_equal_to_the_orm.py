@@ -10,6 +10,7 @@ import sqlalchemy as sa
 from services.databases import ALL, on, sql
 from services.programs import SessionProgram, StateProgram
 from services.running import Account, model_with, outcomes, service_of
+from sqlalchemy.ext.mutable import MutableDict
 from sqlalchemy.orm import Session
 
 import totalorder as to
@@ -252,3 +253,15 @@ def test_a_state_for_tests_continues_after_a_failed_query():
     with pytest.raises((to.EventRejected, sa.exc.DBAPIError), match=r"overflow|refused"):
         state.apply(handle, 1 - 2**63)
     assert state.apply(handle, 3) == 2
+
+
+def test_a_mutable_type_tracks_a_new_rows_default(domain, url):
+    thing = model_with(extra=sa.Column(MutableDict.as_mutable(sa.JSON()), default=dict))
+
+    def handle(number: int, session: Session):
+        session.add(row := thing(id=number))
+        session.flush()
+        row.extra["seen"] = True
+
+    outcomes(domain, url, handle, [1], models=[thing])
+    assert sql(url, "SELECT extra FROM things") == [('{"seen": true}',)]

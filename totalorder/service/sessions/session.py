@@ -151,15 +151,20 @@ class _Event:
                 self._replaced[id(old)] = old, values[name]
         self.watch(row)
 
-    def complete(self, row: Any) -> None:
+    def complete(self, row: Any, flush: Any = None) -> None:
         """Give a new row its defaults. SQLAlchemy would not learn of those that only its INSERT gets."""
         values = row.__dict__
+        filled = []
         for name, table, field in self.models.of(type(row)).columns:
             if field in table.numbered:
                 values[name] = self.state._number(table, field, values.get(name))
             elif values.get(name) is None and (make := table.defaults.get(field.name)) is not None:
                 is_json_null = name in values and field.column.type.should_evaluate_none and not self._is_plain
                 values[name] = None if is_json_null else make(self.state)
+                filled.append(name)
+        if filled:
+            found = inspect(row)
+            found.manager.dispatch.refresh_flush(found, flush, filled)  # a mutable type starts to track its value
 
     def prepare(self, session: Session, flush: Any) -> None:
         new, dirty = list(session.new), list(session.dirty)
@@ -167,7 +172,7 @@ class _Event:
         for row in self._flushed if self._replaced else ():
             self._translate(row)
         for row in new:
-            self.complete(row)
+            self.complete(row, flush)
         self._updated = []
         self.note_updates(session)
         if self.models.unrelated:
