@@ -74,7 +74,8 @@ class Chores:
         if batch.own_tick_ms:
             self._ticker.note_applied(batch.own_tick_ms)
         if self._outputs is not None:
-            self._outputs.note_outputs(batch.counters.values[LAST_OUTPUT], batch.counters.values[FIRST_OUTPUT_MS])
+            counters = batch.calls.counters.values
+            self._outputs.note_outputs(counters[LAST_OUTPUT], counters[FIRST_OUTPUT_MS])
 
     def admit(self, events: EventBatch[Event]) -> EventBatch[Event]:
         """Return the first events that may be applied now, and at least one. Raises MustWait."""
