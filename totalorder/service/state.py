@@ -43,7 +43,7 @@ class State:
     For a test of a handler, `totalorder.testing.make_state` creates one without a server.
     """
 
-    __slots__ = ("_by_class", "_effects", "_open", "_run", "_savepoint", "_workspace", "_written")
+    __slots__ = ("_by_class", "_effects", "_open", "_replaced", "_run", "_savepoint", "_workspace", "_written")
 
     def __init__(self, run: Run) -> None:
         self._run = run
@@ -55,6 +55,8 @@ class State:
         """Set if a query has needed this event's own changes to be written."""
         self._written: dict[tuple[Rows, Any], Change] = {}
         """The changes that are written, each from the row before the event."""
+        self._replaced: set[tuple[Table, Any]] = set()
+        """The keys whose new row replaces a deleted one. That is written as an UPDATE, but without `onupdate`."""
         self._effects: list[Effect] = []
 
     @staticmethod
@@ -150,6 +152,8 @@ class State:
             key = table.new_key(row)
 
         if (opened := self._open.get((rows, key))) is not None:
+            if opened[0] is None:
+                self._replaced.add((table, key))
             if opened[0] is None or opened[0] is row:
                 opened[0] = row
                 return row
@@ -289,13 +293,18 @@ class State:
             self._run.guarded(self._workspace.flush_models)
             highest = self._run.guarded(lambda: self._workspace.connection.scalar(select(func.max(field.column))))
             start = getattr(field.column.identity or field.column.default, "start", None) or 1
-            return max(int(highest or 0), start - 1)
+            earlier = (row[field.name] for rows, _, row, _ in self._journal() if row and rows.table is table)
+            return max(int(highest or 0), start - 1, *filter(None, earlier))  # a rollback may restore a deleted row
 
         if given is None:
             return self._advance(table.counter_of(field), find_first)
         counter = self._counter(table.counter_of(field), find_first)
         counter.value = max(counter.value, table.stores[field.name](given))
         return given
+
+    def _journal(self) -> Iterable[Change]:
+        """Return the changes that this event has written."""
+        return self._written.values()
 
     # --- plain rows ---------------------------------------------------------------------------------------------------
 
@@ -347,6 +356,7 @@ class State:
 
         if changes:
             self._run.guarded(write)
+        self._replaced.clear()
         for rows, key, before, after in changes:
             self._note_written(rows, key, before, after)
             opened = self._open[rows, key]
@@ -365,7 +375,7 @@ class State:
                 after = None
             elif before is not None:
                 after = table.changed(before, row.__dict__)
-                if table.updates and after is not before:
+                if table.updates and after is not before and (table, key) not in self._replaced:
                     due = [name for name in table.updates if after[name] == before[name]]
                     after |= {name: table.stores[name](table.updates[name](self)) for name in due}
             elif (after := table.stored(row.__dict__)).get(table.key_name) != key and table.key_of(after) != key:
@@ -402,6 +412,7 @@ class State:
             if row is not None:
                 row.__dict__.clear()
         self._open.clear()
+        self._replaced.clear()
         self._effects.clear()
 
 

@@ -44,6 +44,7 @@ class Model:
             for each in mapper.relationships
         )
         self.json_names = [name for name, _, field in self.columns if field.is_exact and field.codec.kind == "json"]
+        self.update_names = [name for name, table, field in self.columns if field.name in table.updates]
 
         self.refusals: list[SettingsError] = []
         self.factories: dict[str, Make] = {}
@@ -59,7 +60,9 @@ class Model:
         model = self.mapper.class_
         listing = getattr(model, "__dataclass_fields__", None) or getattr(model, "model_fields", {})
         factory = getattr(listing.get(name), "default_factory", None)
-        if factory in (None, dataclasses.MISSING) or getattr(listing[name], "default_factory_takes_validated_data", 0):
+        if factory in (None, dataclasses.MISSING) or getattr(
+            listing[name], "default_factory_takes_validated_data", False
+        ):
             return
 
         try:
@@ -166,7 +169,8 @@ class Models:
                     f"{mapper.class_.__name__} is mapped to no table", remedy="Leave it out of `models`"
                 )
             self.by_class[mapper.class_] = Model(mapper, self.tables, self._declared)
-        refuse_all(error for each in (*self.tables.values(), *self.by_class.values()) for error in each.refusals)
+        checked: list[Table | Model] = [*self.tables.values(), *self.by_class.values()]
+        refuse_all(error for each in checked for error in each.refusals)
 
     def review(self) -> None:
         """See `Model.review`."""
@@ -174,7 +178,7 @@ class Models:
             model.review()
         self.unrelated = list(_unrelated([model.mapper for model in self.by_class.values()]))
 
-        dispatch = self.maker().dispatch
+        dispatch: Any = self.maker().dispatch
         self.has_listeners = any(getattr(dispatch, name) for name in dispatch._event_names)
         if self.has_listeners or self.scope is not None or self.context is not None:
             self.why_session = "the application's sessions have listeners, a scope or a context"
@@ -216,7 +220,7 @@ def _is_whole(mapper: Mapper[Any], sql: sqlalchemy.Table) -> bool:
 
 
 def _unrelated(mappers: list[Mapper[Any]]) -> Iterator[tuple[Mapper[Any], Mapper[Any]]]:
-    bases = {table: mapper.base_mapper for mapper in mappers for table in mapper.tables}
+    bases: dict[Any, Mapper[Any]] = {table: mapper.base_mapper for mapper in mappers for table in mapper.tables}
     related = {
         frozenset((it.parent.base_mapper, it.mapper.base_mapper)) for each in mappers for it in each.relationships
     }

@@ -49,6 +49,7 @@ class EventConnection(Connection):
         self._writes = writes
         self._has_returned = False
         self._marks = [_Mark(0), _Mark(0)]
+        self._aborted = None
         self._has_savepoints = has_savepoints
         self._shows_violations = shows_violations
 

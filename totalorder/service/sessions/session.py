@@ -13,7 +13,7 @@ from sqlalchemy.orm import (
     make_transient_to_detached,
     unitofwork,
 )
-from sqlalchemy.orm.attributes import flag_modified
+from sqlalchemy.orm.attributes import flag_modified, set_committed_value
 
 from totalorder.service.rows.columns import WrongType
 from totalorder.service.rows.models import Model, Models, is_from_factory
@@ -28,18 +28,20 @@ _SAVE_ALL, _DELETE_ALL = (
 def new_session(models: Models, kind: type[Session] | None, state: State, connection: Connection) -> "EventSession":
     """Return a Session. `kind` is the class that the handler takes, or None if it takes a State."""
     maker = models.maker
-    session: EventSession = _class_of(maker.class_, kind or Session)(**maker.kw | {"bind": None, "binds": None})
+    classes: Any = maker.class_, kind or Session
+    session: EventSession = _class_of(*classes)(**maker.kw | {"bind": None, "binds": None})
     session.info[STATE] = state
     session._event = _Event(models, state, connection, is_plain=kind is None)
     return session
 
 
 @cache
-def _class_of(made: type[Session], wanted: type[Session]) -> type:
+def _class_of(made: Any, wanted: Any) -> type:
     own = type(wanted.__name__, (EventSession, made) if issubclass(made, wanted) else (EventSession, wanted, made), {})
     event.listen(own, "transient_to_pending", lambda session, row: session._event.note_new(row))
     event.listen(own, "loaded_as_persistent", lambda session, row: session._event.watch(row))
     event.listen(own, "before_flush", lambda session, flush, _: session._event.prepare(session, flush))
+    event.listen(own, "after_flush", lambda session, _: session._event.note_updates(session))
     event.listen(own, "after_flush_postexec", lambda session, _: session._event.refresh(session))
     return own
 
@@ -67,6 +69,12 @@ class EventSession(Session):
         """See Session."""
         self._event.flag_json()
         super().flush(objects)
+
+    def _register_altered(self, states: Iterable[Any]) -> None:
+        """A bulk UPDATE passes the rows that it has matched."""
+        super()._register_altered(states)
+        if not self._flushing:
+            self._event.expire_updates(self, [state.obj() for state in states])
 
     def _identity_lookup(self, mapper: Mapper[Any], primary_key_identity: Any, *arguments: Any, **keywords: Any) -> Any:
         """`get` and a many-to-one relationship look here before they send a SELECT."""
@@ -126,31 +134,38 @@ class _Event:
         self._is_plain = is_plain
         self._replaced: dict[int, tuple[object, object]] = {}
         """Each value of a `default_factory`, and what has replaced it, by the first one's identity."""
-        self._rows: dict[int, Any] = {}
+        self.rows: dict[int, Any] = {}
         """A Session's own references are weak, so the collector would decide when a row is loaded again."""
         self._watched: dict[int, tuple[Any, dict[str, str]]] = {}
         """The rows with JSON, and its text."""
         self._flushed: list[Any] = []
+        self._updated: list[Any] = []
+        """The rows of a flush that get a value from `onupdate`."""
 
     def note_new(self, row: Any) -> None:
         model = self.models.of(type(row))
         values = row.__dict__
-        for name, make in () if id(row) in self._rows else model.factories.items():
+        for name, make in () if id(row) in self.rows else model.factories.items():
             if name in values and is_from_factory(row, name):
                 old = values[name]
                 values[name] = make(self.state)
                 self._replaced[id(old)] = old, values[name]
         self.watch(row)
 
-    def complete(self, row: Any) -> None:
+    def complete(self, row: Any, flush: Any = None) -> None:
         """Give a new row its defaults. SQLAlchemy would not learn of those that only its INSERT gets."""
         values = row.__dict__
+        filled = []
         for name, table, field in self.models.of(type(row)).columns:
             if field in table.numbered:
                 values[name] = self.state._number(table, field, values.get(name))
             elif values.get(name) is None and (make := table.defaults.get(field.name)) is not None:
                 is_json_null = name in values and field.column.type.should_evaluate_none and not self._is_plain
                 values[name] = None if is_json_null else make(self.state)
+                filled.append(name)
+        if filled:
+            found = inspect(row)
+            found.manager.dispatch.refresh_flush(found, flush, filled)  # a mutable type starts to track its value
 
     def prepare(self, session: Session, flush: Any) -> None:
         new, dirty = list(session.new), list(session.dirty)
@@ -158,7 +173,9 @@ class _Event:
         for row in self._flushed if self._replaced else ():
             self._translate(row)
         for row in new:
-            self.complete(row)
+            self.complete(row, flush)
+        self._updated = []
+        self.note_updates(session)
         if self.models.unrelated:
             self._order(flush, [*self._flushed, *session.deleted])
 
@@ -177,24 +194,35 @@ class _Event:
                 flush.dependencies.add((_SAVE_ALL(flush, child), _DELETE_ALL(flush, parent)))
                 flush.dependencies.add((_DELETE_ALL(flush, child), _DELETE_ALL(flush, parent)))
 
+    def note_updates(self, session: Session) -> None:
+        """Call it before and after a flush, which forgets an assigned SQL expression, and may change foreign keys."""
+        for row in session.dirty:
+            if self.models.of(type(row)).update_names and session.is_modified(row, include_collections=False):
+                self._updated.append(row)
+
     def refresh(self, session: Session) -> None:
         """Show the rows of a flush what it has written."""
-        for row in self._flushed:
-            model = self.models.of(type(row))
-            if (table := model.table) is not None and table.is_exact and self._is_plain:
+        self.expire_updates(session, self._updated)
+        for row in self._flushed if self._is_plain else ():
+            if (table := self.models.of(type(row)).table) is not None and table.is_exact:
                 key = _exact_key(table, inspect(row).identity or (None,))
-                if stored := self.state._run.workspace.by_table[table].known.get(key):
-                    row.__dict__.update(table.unshown(stored))
-                    continue
-            names = [name for name, table, field in model.columns if field.name in table.updates]
-            if names and row in session:
-                session.expire(row, names)
+                stored = self.state._run.workspace.by_table[table].known.get(key)
+                for name, value in table.unshown(stored).items() if stored else ():
+                    set_committed_value(row, name, value)
         self._flushed = []
+
+    def expire_updates(self, session: Session, rows: Iterable[Any]) -> None:
+        """SQLAlchemy does not learn of the values that replace those of `onupdate`."""
+        for row in rows:
+            found = inspect(row)
+            names = [name for name in self.models.of(type(row)).update_names if name not in found.committed_state]
+            if names and found.persistent:
+                session.expire(row, names)
 
     # --- rows, and JSON that is changed in place ----------------------------------------------------------------------
 
     def watch(self, row: Any) -> None:
-        self._rows[id(row)] = row
+        self.rows[id(row)] = row
         if self._is_plain and (names := self.models.of(type(row)).json_names):
             self._watched[id(row)] = row, {name: repr(row.__dict__[name]) for name in names if name in row.__dict__}
 

@@ -3,6 +3,7 @@
 from contextlib import ExitStack
 from typing import Any, TypeVar
 
+from pydantic import BaseModel
 from sqlalchemy import Select, inspect
 from sqlalchemy.orm import Session, make_transient
 from sqlalchemy.orm.attributes import flag_modified, set_committed_value
@@ -67,7 +68,7 @@ class SessionState(State):
 
         if identity not in self._held:
             with self._session.no_autoflush:
-                self._held[identity] = self._session.get(model, key) or self._pending(identity)
+                self._held[identity] = self._session.get(model, key)
         row = self._held[identity]
         if row is None and self._session.new:
             row = self._pending(identity)
@@ -92,6 +93,7 @@ class SessionState(State):
         if found.deleted:
             make_transient(row)
         if found.key is not None:
+            self._note_replaced(own, row, found.key)
             self._session.add(row)
             self._held[found.key] = row
             return row
@@ -100,8 +102,10 @@ class SessionState(State):
         self._session._event.complete(row)
         if (identity := self._identity(own, row)) is not None:
             key = identity[1]
-            if self.get(own.mapper.base_mapper.class_, key[0] if len(key) == 1 else key) not in (None, row):
+            holder: object = self.get(own.mapper.base_mapper.class_, key[0] if len(key) == 1 else key)
+            if holder is not None and holder is not row:
                 raise duplicate(own.columns[0][1])
+            self._note_replaced(own, row, identity)
             self._held[identity] = row
 
         for name, table, field in own.columns:
@@ -112,6 +116,11 @@ class SessionState(State):
                 flag_modified(row, name)  # if it replaces a deleted row, the flush writes only these
         self._session.add(row)
         return row
+
+    def _note_replaced(self, own: Model, row: Any, identity: Any) -> None:
+        is_deleted = self._session.identity_map.get(identity) in self._session.deleted
+        if is_deleted and own.table is not None and own.table.is_exact:
+            self._replaced.add((own.table, own.table.new_key(row)))
 
     def _identity(self, own: Model, row: Any) -> Any:
         """Return a new row's identity, or None if a relationship has yet to complete its key."""
@@ -149,6 +158,9 @@ class SessionState(State):
         """See State."""
         check_select(statement)
         self._session.flush()
+        self._replaced.clear()
+        if self._writes.has_unseen_effects and not self._run.is_old():
+            self._reload()
         self._held = {identity: row for identity, row in self._held.items() if row is not None}
         result = self._session.execute(statement)
         if result._unique_filter_state is not None:  # it has joined a collection
@@ -158,20 +170,51 @@ class SessionState(State):
         is_rows = not others and first["expr"] is first.get("entity")
         return list(result.scalars()) if is_rows else list(map(tuple, result))
 
+    def _reload(self) -> None:
+        """Show the handler's rows what triggers and cascades have done. A deleted row keeps its last values."""
+        self._writes.has_unseen_effects = False
+        for row in list(self._session.identity_map.values()):
+            own = self._models.of(type(row))
+            documents = {name: row.__dict__[name] for name in own.json_names if name in row.__dict__}
+            if self._session.get(type(row), inspect(row).identity, populate_existing=True) is None:
+                self._session._remove_newly_deleted([inspect(row)])
+                self._held[inspect(row).key] = None
+
+            for name, document in documents.items():
+                if document == row.__dict__.get(name):
+                    set_committed_value(row, name, document)  # the handler may still change it through an alias
+
     def _with_session(self, function: Any, payload: object) -> Any:
         """Call a handler that takes the Session. The rows in its result have their keys and values."""
         result = function(payload, self._session)
         self._connection.check_usable()
         self._connection.note_return()
         self._session.flush()
-        for row in result if isinstance(result, list | tuple) else [result]:
+        self._show(result)
+        return result
+
+    def publish(self, topic: str, payload: object, **options: Any) -> None:
+        """See State."""
+        self._show(payload)
+        super().publish(topic, payload, **options)
+
+    def _show(self, value: object) -> None:
+        """Prepare rows for JSON. pydantic omits expired fields, and writes the others in the order of their loading."""
+        for row in value if isinstance(value, list | tuple) else [value]:
             if type(row) in self._models.by_class and inspect(row).expired_attributes and row in self._session:
                 self._session.refresh(row)
-        return result
+        for row in self._session._event.rows.values():
+            if isinstance(row, BaseModel):
+                values = row.__dict__
+                values |= {name: values.pop(name) for name in type(row).model_fields if name in values}
+
+    def _journal(self) -> list[Change]:
+        return self._writes.journal
 
     def _changes(self) -> list[Change]:
         """Commit the Session. Only the counters are left for the workspace."""
         self._connection.note_return()
+        self._session.flush()  # a commit would not find JSON that is changed in place
         self._session.commit()
         for rows, key, before, after in self._writes.journal:
             self._note_written(rows, key, before, after)

@@ -31,6 +31,7 @@ class Writes:
     Attributes:
         journal: The change of each row by each statement.
         postponed: Its last changes, if neither the database nor the workspace has them yet.
+        has_unseen_effects: Whether a trigger or a cascade may have changed rows since the State has reset this.
     """
 
     def __init__(self, state: State, *, is_plain: bool) -> None:
@@ -39,6 +40,7 @@ class Writes:
         self._workspace = state._run.workspace
         self._is_plain = is_plain
         self._has_effects = False
+        self.has_unseen_effects = False
         self.journal: list[Change] = []
         self.postponed: list[Change] = []
 
@@ -74,6 +76,7 @@ class Writes:
         if finish is not None:
             self._run.guarded(finish)
         if rows.constraints.has_effects:
+            self.has_unseen_effects = True
             self._workspace.forget_models()
         return result
 
@@ -228,7 +231,7 @@ class Writes:
 
     def _updated(self, table: Table, parameters: Parameters, before: Stored | None) -> Stored | None:
         after = (before or {}) | self._convert(table, parameters)
-        is_changed = after != before
+        is_changed = after != before and (table, before and table.key_of(before)) not in self._state._replaced
         for name, make in table.updates.items():
             field = table.by_name[name]
             if self._is_plain and before is not None:
