@@ -76,6 +76,27 @@ def test_sqlmodel_with_factories_and_validation(replicate):
     assert replicate(visit, [{"name": name} for name in "aba"], Base.metadata, models=[Member]) == [1, 1, 2]
 
 
+def test_an_output_has_the_fields_of_an_expired_sqlmodel_row_in_their_order():
+    class Base(sqlmodel.SQLModel, registry=orm.registry()):
+        pass
+
+    class Note(Base, table=True):
+        id: int = sqlmodel.Field(primary_key=True)
+        z: int = 0
+        b: int = 0
+        y: int = 0
+        a: int = 0
+
+    def publish(key: int, session: sqlmodel.Session):
+        note = session.get(Note, key)
+        session.commit()
+        to.State.of(session).publish("notes", note)
+
+    state = make_state(Note(id=1))
+    state.apply(publish, 1)
+    assert state.outputs[0].value == b'{"id":1,"z":0,"b":0,"y":0,"a":0}'
+
+
 @pytest.mark.slow
 @pytest.mark.filterwarnings("error::sqlalchemy.exc.SAWarning")
 def test_flask_with_commit_listeners_and_tables_that_refer_to_each_other(replicate):

@@ -104,7 +104,7 @@ def test_a_batch_holds_few_large_rows(kind, domain, url, monkeypatch):
 
     def counting(self, rows, found):
         keys = remember(self, rows, found)
-        held.append(sum(map(bool, self.by_model[thing].known.values())))
+        held.append(sum(map(bool, self.by_name["things"].known.values())))
         return keys
 
     monkeypatch.setattr(workspace.Workspace, "_remember", counting)

@@ -165,21 +165,20 @@ class EventConnection(Connection):
     def _return_to(self, place: int) -> None:
         mark = self._marks[place]
         del self._marks[place + 1 :]
-        if self._writes is not None and self._writes.postponed:  # only the last flush has any, and it has failed
-            self._writes.postponed.clear()
-            self._aborted = None
-        is_changed = mark.is_passed or self._aborted is not None
-        if self._writes is None or self._run.failure is not None or not is_changed:
+        if self._writes is None or self._run.failure is not None:
             return
 
+        self._writes.postponed.clear()  # only the last flush has any, and it has failed
         if mark.savepoint:
             self._control(f"ROLLBACK TO SAVEPOINT {mark.savepoint}")
             self._writes.undo(mark.changes)
             self._aborted = None
         elif mark.is_passed:
             self._run.need_savepoints()
-        else:  # a query has failed
+        elif isinstance(self._aborted, DBAPIError):  # a query has failed
             self._run.failure = self._aborted
+        else:
+            self._aborted = None
 
     def _control(self, sql: str) -> None:
         self._run.guarded(lambda: self._run.workspace.connection.exec_driver_sql(sql))
