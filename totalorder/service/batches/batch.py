@@ -38,7 +38,7 @@ from totalorder.subscriber.event import Event
 from totalorder.subscriber.monitoring.tracing import TRACING_MODULE, handler_span
 
 _PART = 768
-"""Events whose rows one statement loads. While one part runs, the last is written and the next is loaded."""
+"""Events whose rows one statement loads. The new rows of each part are written while the next one runs."""
 _CLOCK_EVERY = 32
 _DEPLOY_MS = 20_000
 """For how long after its publication a request waits for a worker of its sender's release."""
@@ -145,29 +145,24 @@ class Batch(ABC):
     # --- the events ---------------------------------------------------------------------------------------------------
 
     def _apply_parts(self, refusals: Sequence[EventRejected]) -> int:
-        start = 0
-        part = self._parse(start, [])
-        if refusals:
-            self._note_refusals(part, refusals)
-        self._lookahead.load_guesses(start, part)
-
-        earlier: list[Any] = []
         self._deadline = time.monotonic() + MAX_S
-        while part:
+        part: list[Any] = []
+        for start in range(0, len(self._events), _PART):
             began = time.monotonic()
-            self._workspace.finish_preloads()
+            part = self._parse(start, part)
+            if refusals:
+                self._note_refusals(part, refusals)
+            self._lookahead.load_guesses(start, part)
             self._workspace.write_early()
-            following = self._parse(start + _PART, earlier) if len(part) == _PART else []
-            self._lookahead.load_guesses(start + _PART, following, is_later=True)
             self._deadline += time.monotonic() - began
 
             if (count := self._apply_part(start, part)) is not None:
                 return count
-            start += len(part)
-            earlier, part = part, following
+            if len(part) < _PART:
+                break
 
         self.is_quick = self._deadline - time.monotonic() > MAX_S / 2
-        return start
+        return start + len(part)
 
     def _parse(self, start: int, earlier: list[Any]) -> list[Any]:
         try:

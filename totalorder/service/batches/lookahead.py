@@ -35,11 +35,11 @@ class Lookahead:
         self._queries_from = 0
         """The number of misses since the last round, and the event of that round."""
 
-    def load_guesses(self, start: int, part: Sequence[Any], *, is_later: bool = False) -> None:
+    def load_guesses(self, start: int, part: Sequence[Any]) -> None:
         """Load the rows whose keys are in these payloads, the first of which has the index `start`."""
         topics = self._payloads.topics[start : start + len(part)]
         by_topic = {topic: list(compress(part, map(topic.__eq__, topics))) for topic in set(topics)}
-        self._prefetcher.load(self._calls.workspace, by_topic, is_later=is_later)
+        self._prefetcher.load(self._calls.workspace, by_topic)
 
     def after_misses(self, start: int, part: Sequence[Any]) -> None:
         """Load what the remaining events need, if that is cheaper than their misses would be."""

@@ -45,16 +45,15 @@ class Prefetcher:
             guesses.append(guess)
         return is_new
 
-    def load(self, workspace: Workspace, payloads: Mapping[str, Sequence[object]], *, is_later: bool = False) -> None:
+    def load(self, workspace: Workspace, payloads: Mapping[str, Sequence[object]]) -> None:
         """Load the rows that the payloads of each topic probably need."""
         keys: defaultdict[Table, list[Any]] = defaultdict(list)
         for topic, own in payloads.items():
             for table, names in self._guesses[topic] if own else ():
                 keys[table] += _keys(table, names, own)
 
-        preload = workspace.preload_later if is_later else workspace.preload
         for table, wanted in keys.items():
-            preload(workspace.by_table[table], wanted)
+            workspace.preload(workspace.by_table[table], wanted)
 
 
 def _fields_of(payload: object) -> Mapping[str, Any]:

@@ -7,12 +7,12 @@ order. The steps go first. A merged write has the row's newest values, so it nev
 Nothing is kept between transactions.
 """
 
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from functools import lru_cache
 from itertools import filterfalse, groupby
 from operator import itemgetter
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from sqlalchemy import Connection, NestedTransaction
 
@@ -20,7 +20,6 @@ from totalorder.service.rows import statements
 from totalorder.service.rows.catalog import Constraints
 from totalorder.service.rows.tables import Stored, Table
 
-T = TypeVar("T")
 MAX_BYTES = 16 << 20
 """Of the large values in the loaded rows. A character counts as a byte."""
 _SMALL_CHARS = 1_000
@@ -62,10 +61,8 @@ class Workspace:
     def __init__(self, connection: Connection, models: Mapping[Table, Constraints], own: Iterable[Table]) -> None:
         """`own` are the service's tables. Their changes are kept out of the savepoints of handlers."""
         self._connection = connection
-        self._early: list[Future[Any]] = []
-        """The statements of another thread, which has the connection until they end."""
-        self._ahead: list[tuple[Rows, list[Any], Future[list[Stored]] | None]] = []
-        """The keys of `preload_later`, and their rows if that thread loads them."""
+        self._early: Future[None] | None = None
+        """A write in another thread, which has the connection until it ends."""
         self._writer: ThreadPoolExecutor | None = None
         self.by_table = {table: Rows(table, Constraints()) for table in own}
         self._own = list(self.by_table.values())
@@ -98,21 +95,14 @@ class Workspace:
 
     @property
     def connection(self) -> Connection:
-        """The transaction's connection, once the other thread is done with it."""
+        """The transaction's connection, once an early write has ended."""
         self._await_early()
         return self._connection
 
     def _await_early(self) -> None:
-        while self._early:
-            self._early[0].result()
-            del self._early[0]
-
-    def _start_early(self, work: Callable[..., T], *arguments: Any, **keywords: Any) -> Future[T]:
-        """Let PostgreSQL work while the next handlers run."""
-        self._writer = self._writer or ThreadPoolExecutor(1, "totalorder-writer")
-        future = self._writer.submit(work, self._connection, *arguments, **keywords)
-        self._early.append(future)
-        return future
+        if self._early is not None:
+            self._early.result()
+            self._early = None
 
     def close(self) -> None:
         """Wait until no other thread uses the connection."""
@@ -143,33 +133,6 @@ class Workspace:
             del missing[:step]
             fitting = step * (limit - self._bytes) // max(self._bytes - before, 1)
             step = min(step * _GROWTH, fitting + 1)
-
-    def preload_later(self, rows: Rows, keys: Iterable[Any]) -> None:
-        """Start a `preload`, which `finish_preloads` completes."""
-        missing = list(dict.fromkeys(filterfalse(rows.known.__contains__, keys)))
-        is_early = self._connection.dialect.name == "postgresql" and not _large_names(rows.table)
-        possible = _possible(rows.table, missing) if is_early else ()
-        self._ahead.append(
-            (rows, missing, self._start_early(statements.load, rows.table, possible) if possible else None)
-        )
-
-    def finish_preloads(self) -> None:
-        """A key that has become known in the meantime may have a newer row."""
-        self._await_early()
-        for rows, keys, future in self._ahead:
-            if future is None:
-                self.preload(rows, keys)
-                continue
-            found = dict.fromkeys(keys) | {rows.table.key_of(row): row for row in future.result()}
-            for key in found.keys() & rows.known.keys():
-                del found[key]
-            rows.known.update(found)
-        self._ahead.clear()
-
-    def forget_row(self, rows: Rows, key: Any) -> None:
-        """Note that the database has another version of a row."""
-        rows.known.pop(key, None)
-        self._ahead.clear()
 
     def _check_room(self) -> None:
         if self._bytes >= MAX_BYTES:
@@ -251,7 +214,6 @@ class Workspace:
         """Drop the application's loaded rows, to make room or because the database has changed them. Flush first."""
         self._bytes = 0
         self.is_full = False
-        self._ahead.clear()
         for rows in self.by_name.values():
             rows.known.clear()
 
@@ -281,17 +243,21 @@ class Workspace:
         self._await_early()
 
     def write_early(self) -> None:
-        """Start to insert the merged new rows."""
-        if self._connection.dialect.name != "postgresql":
+        """Start to insert the merged new rows, so that PostgreSQL works while the next handlers run."""
+        if self._connection.dialect.name != "postgresql" or (self._early is not None and not self._early.done()):
             return
         rows = max(self.by_table.values(), key=lambda rows: len(rows.merged))
         new = {key: row for key, before in rows.merged.items() if before is None and (row := rows.known[key])}
         if len(new) < _MIN_EARLY_ROWS:
             return
 
+        connection = self.connection
         for key in new:
             del rows.merged[key]
-        self._start_early(statements.write, rows.table, "insert", (), [*new.values()], in_order=False)
+        self._writer = self._writer or ThreadPoolExecutor(1, "totalorder-writer")
+        self._early = self._writer.submit(
+            statements.write, connection, rows.table, "insert", (), [*new.values()], in_order=False
+        )
 
     def _write_merged(self, rows: Rows) -> None:
         inserted, updated, deleted = [], [], []

@@ -47,7 +47,7 @@ class Writes:
     def undo(self, length: int) -> None:
         """Note that the database has rolled back to where the journal had this length."""
         for rows, key, _, _ in self.journal[length:]:
-            self._workspace.forget_row(rows, key)
+            rows.known.pop(key, None)
         del self.journal[length:]
         if self._has_effects:
             self._workspace.forget_models()
@@ -136,7 +136,7 @@ class Writes:
         table = rows.table
         key = table.key_of(before or after or {}) if table.has_key else object()
         self.journal.append((rows, key, before, after))
-        self._workspace.forget_row(rows, key)
+        rows.known.pop(key, None)
         for field in table.fields if after is not None else ():
             if after is not None and (before is None or after[field.name] != before[field.name]):
                 table.stores[field.name](_shown(field, after[field.name]))
