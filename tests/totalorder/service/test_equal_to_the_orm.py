@@ -23,9 +23,10 @@ KINDS = (*ALL, "postgresql+psycopg2")
 
 
 @pytest.fixture
-def small_parts(monkeypatch):
-    """Let small batches have parts, and write early."""
-    monkeypatch.setattr(batch, "_PART", 5)
+def early_writes(monkeypatch):
+    """Let small batches write early."""
+    monkeypatch.setattr(batch, "_CLOCK_EVERY", 1)
+    monkeypatch.setattr(batch, "_WRITE_EVERY", 5)
     monkeypatch.setattr(workspace, "_MIN_EARLY_ROWS", 1)
 
 
@@ -87,7 +88,7 @@ def check(program, kind, databases, ways):
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("small_parts")
+@pytest.mark.usefixtures("early_writes")
 @pytest.mark.filterwarnings("ignore:New instance .* conflicts with persistent instance")
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("seed", range(8))
@@ -96,7 +97,7 @@ def test_plain_rows_and_a_session_equal_single_transactions_and_each_other(seed,
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("small_parts")
+@pytest.mark.usefixtures("early_writes")
 @pytest.mark.filterwarnings("ignore::sqlalchemy.exc.SAWarning")
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("seed", range(8))

@@ -91,7 +91,7 @@ def test_a_value_that_a_newer_version_has_written_holds_the_replica(domain, url,
 
 @on("postgresql")
 def test_a_failure_of_an_early_write_loses_no_row(domain, url, monkeypatch):
-    monkeypatch.setattr(batch, "_PART", 32)
+    monkeypatch.setattr(batch, "_WRITE_EVERY", 32)
     monkeypatch.setattr(workspace, "_MIN_EARLY_ROWS", 1)
     failed = []
 

@@ -1,7 +1,7 @@
 """Applies the events of one transaction, in their order.
 
-1. Parse a part of the events, and load the rows that they probably need.
-2. Call each handler, unless its request is a repeat or the history has dropped its event. Continue with the next part.
+1. Parse the events, and load the rows that they probably need.
+2. Call each handler, unless its request is a repeat or the history has dropped its event.
 3. Write the changes, timers and outputs, and add the events' digests to the replica's sum.
 
 A rejection drops the event's changes, and so does a verdict. Any other error raises EventFailed, and the caller rolls
@@ -28,7 +28,7 @@ from totalorder.service.handlers import Handler
 from totalorder.service.own_tables import DIGEST, LAST_EVENT, masked_key
 from totalorder.service.program import Program
 from totalorder.service.requests import RELEASE_HEADER, Request, RequestLog, digest_of, outcome_of, request_in
-from totalorder.service.rows.plain import calling_handlers
+from totalorder.service.rows.plain import calling_handlers, construct_plain
 from totalorder.service.rows.tables import Stored
 from totalorder.service.rows.violations import refused
 from totalorder.service.rows.workspace import Workspace
@@ -37,8 +37,7 @@ from totalorder.subscriber.batch import EventBatch
 from totalorder.subscriber.event import Event
 from totalorder.subscriber.monitoring.tracing import TRACING_MODULE, handler_span
 
-_PART = 768
-"""Events whose rows one statement loads. The new rows of each part are written while the next one runs."""
+_WRITE_EVERY = 1_536
 _CLOCK_EVERY = 32
 _DEPLOY_MS = 20_000
 """For how long after its publication a request waits for a worker of its sender's release."""
@@ -78,7 +77,6 @@ class Batch(ABC):
         self._log: RequestLog | None = None
         self._has_deadlines = False
         """Whether timers may fire before an event."""
-        self._deadline = 0.0
 
         self.topics = facts.topics
         self.rejections: dict[int, EventRejected] = {}
@@ -111,8 +109,14 @@ class Batch(ABC):
         if ids := [request.id for request in self._requests.values() if isinstance(request, Request)]:
             self._log = RequestLog(self._workspace, self._program.own, self.calls.counters, ids)
 
+        payloads = self._parse()
+        if refusals:
+            self._note_refusals(payloads, refusals)
+        self._lookahead.load_guesses(payloads)
+
         with closing(self._workspace), closing(self.calls), calling_handlers(self.calls.need_session):
-            count = self._apply_parts(refusals)
+            construct_plain(self.calls.constructed)
+            count = self._call_handlers(payloads)
             self._write(count)
         return count
 
@@ -144,41 +148,21 @@ class Batch(ABC):
 
     # --- the events ---------------------------------------------------------------------------------------------------
 
-    def _apply_parts(self, refusals: Sequence[EventRejected]) -> int:
-        self._deadline = time.monotonic() + MAX_S
-        part: list[Any] = []
-        for start in range(0, len(self._events), _PART):
-            began = time.monotonic()
-            part = self._parse(start, part)
-            if refusals:
-                self._note_refusals(part, refusals)
-            self._lookahead.load_guesses(start, part)
-            self._workspace.write_early()
-            self._deadline += time.monotonic() - began
-
-            if (count := self._apply_part(start, part)) is not None:
-                return count
-            if len(part) < _PART:
-                break
-
-        self.is_quick = self._deadline - time.monotonic() > MAX_S / 2
-        return start + len(part)
-
-    def _parse(self, start: int, earlier: list[Any]) -> list[Any]:
+    def _parse(self) -> list[Any]:
         try:
-            return self._payloads.parse_part(start, start + _PART, earlier)
+            return self._payloads.parse_all()
         except Exception as error:
             has_handler = self._payloads.topics[0] in self._payloads.handlers
             raise EventFailed(0, self.calls.key(0) if has_handler else None) from error
 
-    def _apply_part(self, start: int, part: list[Any]) -> int | None:
-        """Return the number of applied events if the batch must end."""
+    def _call_handlers(self, payloads: list[Any]) -> int:
         calls, workspace = self.calls, self._workspace
         handlers, topics = self._payloads.handlers, self._payloads.topics
         requests, verdicts, misses = self._requests, self._verdicts, calls.misses
         call: Call = self._call_traced if _is_tracing() else calls.call
+        deadline = time.monotonic() + MAX_S
 
-        for index, payload in enumerate(part, start):
+        for index, payload in enumerate(payloads):
             calls.index = index
             handler = handlers.get(topics[index])
             if self._has_deadlines and handler is not None and calls.time_ms() >= calls.timers.first_due_ms:
@@ -196,13 +180,19 @@ class Batch(ABC):
 
             if workspace.must_commit:
                 return index + 1
-            if (misses or index % _CLOCK_EVERY == 0) and time.monotonic() > self._deadline:
-                return index + 1
+            if misses or index % _CLOCK_EVERY == 0:
+                if time.monotonic() > deadline:
+                    return index + 1
+                if index and index % _WRITE_EVERY == 0:
+                    workspace.write_early()
             if misses:
                 began = time.monotonic()
-                self._lookahead.after_misses(start, part)
-                self._deadline += time.monotonic() - began
-        return None
+                self._lookahead.after_misses(payloads)
+                deadline += time.monotonic() - began
+            payloads[index] = None  # so that it does not reach the collector's oldest generation
+
+        self.is_quick = deadline - time.monotonic() > MAX_S / 2
+        return len(payloads)
 
     def _rejection_under(self, kind: str, handler: Handler, payload: Any) -> EventRejected:
         """Repeat a recorded rejection. Only this replica's own has a reason, so it is preferred if it is the same."""

@@ -23,6 +23,7 @@ from totalorder.service.outbox import Outbox
 from totalorder.service.own_tables import RULES, Counters
 from totalorder.service.program import Program
 from totalorder.service.rows.columns import WrongType
+from totalorder.service.rows.plain import construct_plain
 from totalorder.service.rows.violations import could_commit, is_violation, refused
 from totalorder.service.rows.workspace import Change, Workspace
 from totalorder.service.run import Interrupt, Run
@@ -84,6 +85,7 @@ class Calls(Run):
         index: The event whose handler runs.
         timers_ms: If set, it replaces that event's time. `retried` replaces the event.
         digests: That of each event, without its rejection.
+        constructed: The argument of `construct_plain` outside a Session.
     """
 
     def __init__(
@@ -110,6 +112,8 @@ class Calls(Run):
 
         self._on_session = program.on_session
         self._plain = self._state = State(self)
+        plain = [table for table in program.models.tables.values() if table.row_class is not None]
+        self.constructed = {table.model: table.row_class for table in plain if "__init__" in vars(table.row_class)}
         self._handler: Handler | None = None
         self._connection: EventConnection | None = None
 
@@ -166,6 +170,7 @@ class Calls(Run):
         return outcome
 
     def _session_state(self, handler: Handler) -> State:
+        construct_plain({})
         has_savepoints = handler in self._program.with_savepoints
         self._state = SessionState(self, handler.session_class, has_savepoints=has_savepoints)
         return self._state
@@ -174,6 +179,7 @@ class Calls(Run):
         state, self._state = self._state, self._plain
         with suppress(Interrupt):
             state._end(changes)
+        construct_plain(self.constructed)
         if self.failure is not None:
             raise self.failure
 

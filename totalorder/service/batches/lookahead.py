@@ -35,24 +35,24 @@ class Lookahead:
         self._queries_from = 0
         """The number of misses since the last round, and the event of that round."""
 
-    def load_guesses(self, start: int, part: Sequence[Any]) -> None:
-        """Load the rows whose keys are in these payloads, the first of which has the index `start`."""
-        topics = self._payloads.topics[start : start + len(part)]
-        by_topic = {topic: list(compress(part, map(topic.__eq__, topics))) for topic in set(topics)}
+    def load_guesses(self, parsed: Sequence[Any]) -> None:
+        """Load the rows whose keys are in these payloads."""
+        topics = self._payloads.topics
+        by_topic = {topic: list(compress(parsed, map(topic.__eq__, topics))) for topic in set(topics)}
         self._prefetcher.load(self._calls.workspace, by_topic)
 
-    def after_misses(self, start: int, part: Sequence[Any]) -> None:
+    def after_misses(self, parsed: Sequence[Any]) -> None:
         """Load what the remaining events need, if that is cheaper than their misses would be."""
         index, misses = self._calls.index, self._calls.misses
         topic = self._payloads.topics[index]
-        has_learned = [self._prefetcher.learn(topic, part[index - start], rows.table, key) for rows, key in misses]
+        has_learned = [self._prefetcher.learn(topic, parsed[index], rows.table, key) for rows, key in misses]
         self._queries += len(misses)
         misses.clear()
 
         if any(has_learned):
-            self.load_guesses(start, part)
+            self.load_guesses(parsed)
         elif self._queries * _DRY_RUNS_PER_QUERY > index - self._queries_from:
-            self._find_rows(range(index + 1, len(self._payloads.topics)))
+            self._find_rows(range(index + 1, len(parsed)))
         else:
             return
         self._queries = 0

@@ -1,7 +1,8 @@
 """`Payloads`: parses the events of a batch."""
 
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+import gc
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, nullcontext, suppress
 from typing import Any
 
 from totalorder.errors import EventRejected, StateError
@@ -12,6 +13,8 @@ from totalorder.service.own_topic import Message
 from totalorder.service.program import Program
 from totalorder.subscriber.batch import EventBatch
 from totalorder.subscriber.event import Event
+
+_MANY = 1_000
 
 
 def comparison_in(topic: str, value: bytes | None, service: str, topics: Topics) -> Message | None:
@@ -51,23 +54,19 @@ class Payloads:
         self._built = self._built or list(self._events)
         return self._built[index]
 
-    def parse_part(self, start: int, stop: int, earlier: list[Any]) -> list[Any]:
-        """Return the payloads, up to an event that must start a batch. Raises the error of the batch's first event.
+    def parse_all(self) -> list[Any]:
+        """Return the payloads, up to an event that must start a batch. Raises the error of the first event."""
+        is_pure = len(self._parsers) == len(self.handlers)
+        with _without_collections() if is_pure and len(self.topics) > _MANY else nullcontext():
+            if not self._verdicts and None not in self.values:
+                parsers = self._parsers
+                with suppress(Exception):  # the loop below judges it
+                    return [parsers[topic](value) for topic, value in zip(self.topics, self.values, strict=True)]
+            return self._parse_each()
 
-        Each replaces one of the `earlier` part. The number of objects then stays the same, so the collector does not
-        run. Otherwise it would move them to its oldest generation, and scan the whole application every other batch.
-        """
-        values = self.values[start:stop]
-        if not self._verdicts and None not in values:
-            parsers = self._parsers
-            payloads = earlier if len(earlier) == len(values) else [None] * len(values)
-            with suppress(Exception):  # the loop below judges it
-                for place, topic in enumerate(self.topics[start:stop]):
-                    payloads[place] = parsers[topic](values[place])
-                return payloads
-
+    def _parse_each(self) -> list[Any]:
         payloads = []
-        for index in range(start, start + len(values)):
+        for index in range(len(self.topics)):
             if index and self._is_comparison(index):
                 break
             try:
@@ -107,3 +106,18 @@ class Payloads:
         except ValueError:
             malformed = EventRejected("Malformed message in the service's own topic", kind=kept.MALFORMED)
             return malformed if topic == self._in_force.own else None
+
+
+@contextmanager
+def _without_collections() -> Iterator[None]:
+    """Pause the garbage collector while many payloads are parsed, which takes milliseconds and never waits.
+
+    They would otherwise reach its oldest generation, and make it scan the whole application after every other batch.
+    """
+    was_enabled = gc.isenabled()
+    gc.disable()
+    try:
+        yield
+    finally:
+        if was_enabled:
+            gc.enable()

@@ -106,8 +106,8 @@ class Trail:
             self._passed_events -= len(run) + 1
             self.failed.difference_update(run.failed)
             for key in run.keys.tolist():
-                if self.runs.get(key) is run:
-                    del self.runs[key]
+                if (later := self.runs.pop(key, run)) is not run:
+                    self.runs[key] = later
 
     def last_known(self, keys: Sequence[int]) -> int | None:
         """Return the index of the last of these events that the replica has committed."""

@@ -1,13 +1,17 @@
 """Plain rows: instances of a subclass of the model that has its methods, and plain attributes.
 
 SQLAlchemy's attributes record each change for a session, which takes longer than all the rest of an event. So a model
-that has nothing but columns gets plain rows. A handler that reaches anything else runs again on a Session.
+that has nothing but columns gets plain rows. A handler that reaches anything else runs again on a Session. For the
+same reason, calling such a model inside a handler constructs a plain row.
 """
 
+import inspect
 import threading
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from functools import wraps
 from typing import Any, NoReturn
+from weakref import WeakSet
 
 from sqlalchemy.orm import Mapper
 
@@ -20,9 +24,12 @@ _LAZY = ("select", True, "dynamic", "write_only")
 
 class _Thread(threading.local):
     need_session: Callable[[str], NoReturn] | None = None
+    classes: Mapping[type, type] = {}
+    """The plain class that each model constructs, while this thread runs a handler on plain rows."""
 
 
 _thread = _Thread()
+_diverted: WeakSet[type] = WeakSet()
 
 
 @contextmanager
@@ -33,6 +40,12 @@ def calling_handlers(need_session: Callable[[str], NoReturn]) -> Iterator[None]:
         yield
     finally:
         _thread.need_session = None
+        _thread.classes = {}
+
+
+def construct_plain(classes: Mapping[type, type]) -> None:
+    """Within `calling_handlers`, choose the models that construct their plain classes."""
+    _thread.classes = classes
 
 
 class Plain:
@@ -75,6 +88,10 @@ def plain_class(mapper: Mapper[Any], names: Sequence[str]) -> type:
     members: dict[str, Any] = {name: _Mapped(model, name) for name in others}
     members |= {name: _Expired(model, name) for name in names}
     members |= {"__abstract__": True, "__module__": model.__module__, "__class__": property(lambda _: model)}
+    has_listeners = len(mapper.class_manager.dispatch.init) > 1  # the first is SQLAlchemy's
+    if len(others) == 1 and not has_listeners and (constructor := _constructor(model, names)):
+        members["__init__"] = constructor
+        _divert(model)
 
     # With the model as its only base, it has the same layout, so that a new instance can change its class.
     metaclass = type("PlainType", (type(model),), {"mro": lambda cls: [cls, Plain, *model.__mro__]})
@@ -103,6 +120,45 @@ def why_not_plain(mapper: Mapper[Any]) -> str:
         "has a validator or a listener of an attribute": any(
             each.dispatch.set or each.dispatch.init_scalar for each in attributes
         ),
-        "has its own access to attributes": has_hooks or model.__new__ is not object.__new__,
+        "has its own access to attributes": has_hooks
+        or (model.__new__ is not object.__new__ and model not in _diverted),
     }
     return why_not_built(mapper) or next((why for why, applies in reasons.items() if applies), "")
+
+
+# --- new rows ---------------------------------------------------------------------------------------------------------
+
+
+def _divert(model: Any) -> None:
+    """Give a model a `__new__` that follows `construct_plain`. In any other thread it behaves as before."""
+
+    @wraps(model.__init__)  # `inspect.signature` of the model stays the same
+    def new(cls: type, /, *_arguments: object, **_keywords: object) -> object:
+        return object.__new__(_thread.classes.get(cls, cls))
+
+    type.__setattr__(model, "__new__", staticmethod(new))
+    _diverted.add(model)
+
+
+def _constructor(model: Any, names: Sequence[str]) -> Callable[..., None] | None:
+    """Return the model's constructor without its instrumentation, or None if it may need that."""
+    own = model.__mapper__.class_manager.original_init
+    parameters = inspect.signature(own).parameters
+    defaults = [each.default for each in parameters.values()]
+    if any(type(default).__module__.startswith("sqlalchemy") for default in defaults):
+        return None
+
+    constructor: Callable[..., None] = own
+    if (
+        "__dataclass_fields__" in vars(model)
+        and own.__code__.co_filename == "<string>"
+        and set(names) <= set(parameters)
+    ):
+        return constructor  # it assigns every column
+    blank = dict.fromkeys(names)
+
+    def construct(row: object, /, *arguments: object, **keywords: object) -> None:
+        row.__dict__.update(blank)
+        constructor(row, *arguments, **keywords)
+
+    return construct
