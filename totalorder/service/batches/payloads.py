@@ -115,6 +115,8 @@ def _without_collections() -> Iterator[None]:
     They would otherwise reach its oldest generation, and make it scan the whole application after every other batch.
     """
     was_enabled = gc.isenabled()
+    if was_enabled:
+        gc.collect(1)  # the next one is then not due while the payloads live
     gc.disable()
     try:
         yield
