@@ -1,4 +1,4 @@
-"""The cookbook's bank on `Service`, with the tables and rules of bench/services/handler_bank.py.
+"""A bank on `Service`, with the tables and rules of bench/services/handler_bank.py.
 
 Run it under uvicorn, or with `python -m` as a plain worker. The settings come from the environment.
 """

@@ -189,10 +189,10 @@ class _ScratchRun(Run):
 
 class _PickledArray(ARRAY):  # type: ignore[type-arg]
     def bind_processor(self, dialect: Dialect) -> Any:
-        return PickleType().bind_processor(dialect)
+        return PickleType().bind_processor(dialect)  # type: ignore[no-untyped-call]
 
     def result_processor(self, dialect: Dialect, coltype: object) -> Any:
-        return PickleType().result_processor(dialect, coltype)
+        return PickleType().result_processor(dialect, coltype)  # type: ignore[no-untyped-call]
 
 
 def _allow_any_default(dialect: Any) -> None:

@@ -294,7 +294,8 @@ class State:
             highest = self._run.guarded(lambda: self._workspace.connection.scalar(select(func.max(field.column))))
             start = getattr(field.column.identity or field.column.default, "start", None) or 1
             earlier = (row[field.name] for rows, _, row, _ in self._journal() if row and rows.table is table)
-            return max(int(highest or 0), start - 1, *filter(None, earlier))  # a rollback may restore a deleted row
+            deleted = filter(None, earlier)  # a rollback may restore those rows
+            return int(max(highest or 0, start - 1, *deleted))
 
         if given is None:
             return self._advance(table.counter_of(field), find_first)

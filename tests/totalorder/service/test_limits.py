@@ -1,15 +1,18 @@
 """Batches adapt to a database's timeouts, to the size of their rows, and to a pooler."""
 
 import asyncio
+import gc
 import time
+import weakref
 from collections import Counter
+from contextlib import nullcontext
 from datetime import timedelta
 
 import pytest
 import sqlalchemy as sa
 from harness.postgres import BOUNCER_PORT, pgbouncer
 from services.databases import ALL, on, sql
-from services.running import Account, deposit, model_with, running, service_of
+from services.running import Account, deposit, model_with, outcomes, running, service_of
 from waiting import wait_until
 
 from totalorder.service.batches import batch, messages
@@ -168,3 +171,22 @@ def test_a_plain_url_costs_the_same_behind_pgbouncer(domain, url, databases, cap
     assert counts["connections"] <= 8, "three readers, the applier, the store and the callers' thread need no more"
     assert not [line for line in caplog.messages if "is held" in line or "starts again" in line]
     assert threshold is not None, "a direct connection still prepares its statements"
+
+
+@pytest.mark.parametrize("context", [None, nullcontext])
+def test_a_batch_is_freed_without_the_collector(context, domain, url, monkeypatch):
+    """It reaches the oldest generation, which is rarely collected."""
+    workspaces = weakref.WeakSet()
+    close = workspace.Workspace.close
+    monkeypatch.setattr(workspace.Workspace, "close", lambda self: workspaces.add(self) or close(self))
+
+    def handle(name: str, state):
+        state.add(Account(name, len(state.query(sa.select(Account)))))
+
+    gc.disable()
+    try:
+        assert outcomes(domain, url, handle, [b'"a"', b'"b"'], context=context) == [None, None]
+        assert [each for each in workspaces if any(rows.known for rows in each.by_table.values())] == []
+        assert context or not workspaces
+    finally:
+        gc.enable()

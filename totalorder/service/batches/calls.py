@@ -122,7 +122,13 @@ class Calls(Run):
         return int(self._facts.keys[index])
 
     def close(self) -> None:
-        """End the Session of a call that has failed."""
+        """Break the cycles of references. The batch's rows would otherwise wait for a full collection."""
+        self._end_failed_session()
+        if self._connection is not None:
+            del self._connection._run
+        del self._plain, self._state, self._connection
+
+    def _end_failed_session(self) -> None:
         if self._state is not self._plain:
             self.failure = self.failure or StartAgain()
             self._state._end(None)
@@ -234,7 +240,7 @@ class Calls(Run):
             self._keep(effects)
             return outcome
 
-        self.close()
+        self._end_failed_session()
         if self._plain._savepoint is not None:
             self._plain._savepoint.rollback()
         workspace.undo(savepoint, with_own=True)

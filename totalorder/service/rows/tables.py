@@ -227,7 +227,7 @@ class Table:
 def parents_first(metadata: sqlalchemy.MetaData) -> list[sqlalchemy.Table]:
     """Return `sorted_tables`, without its warning about tables that refer to each other."""
     by_name = sorted(metadata.tables.values(), key=lambda table: table.key)
-    return [table for table, _ in sort_tables_and_constraints(by_name) if table is not None]
+    return [table for table, _ in sort_tables_and_constraints(by_name) if table is not None]  # type: ignore[no-untyped-call]
 
 
 def refusal(column: Column[Any], why: str, remedy: str) -> SettingsError:

@@ -105,9 +105,11 @@ class Workspace:
             self._early = None
 
     def close(self) -> None:
-        """Wait until no other thread uses the connection."""
+        """Wait until no other thread uses the connection, and drop the rows."""
         if self._writer is not None:
             self._writer.shutdown()
+        for rows in self.by_table.values():
+            rows.known.clear()
 
     # --- reading ------------------------------------------------------------------------------------------------------
 
