@@ -2,10 +2,7 @@
 
 from collections.abc import Callable, Coroutine
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
-
-if TYPE_CHECKING:
-    from totalorder.service.service import Service
+from typing import Any, TypeVar
 
 Row = TypeVar("Row")
 
@@ -18,7 +15,7 @@ class Blocking:
     The first call runs `Service.start`, unless this process has already started the service.
     """
 
-    def __init__(self, service: "Service") -> None:
+    def __init__(self, service: Any) -> None:
         self._service = service
 
     def submit(

@@ -261,6 +261,7 @@ VALUES: Mapping[str, Row] = {
 OWN_OPTIONS: Mapping[frozenset[Kind], tuple[str, ...]] = {
     frozenset({Kind.SERVICE}): (
         *("name", "models", "database", "replica", "create_tables", "keep_requests_s", "max_waiting", "collector"),
+        *("defaults", "sessions", "context"),
         *("digests", "own_topic", "outputs", "output_site", "rules", "wait_for_peer"),
     ),
     _RELAY: ("relays", "tls"),

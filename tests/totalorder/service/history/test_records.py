@@ -25,9 +25,9 @@ def test_a_record_is_read_back_with_the_site_that_it_came_from():
     "value",
     [
         *(None, b"\xff", b"[]", b"{}", b'{"v": 1, "kind": "other"}', b'{"v": 1, "kind": "trust"}', encode(STATUS)[:-9]),
-        *(encode(status_with(b"12345678", b"")), encode(status_with(b"12", b"1"))),
+        *(encode(status_with(b"12345678", b"")), encode(status_with(b"12", b"1")), b'{"v": 2}'),
     ],
-    ids=range(9),
+    ids=range(10),
 )
 def test_a_malformed_record_is_refused(value):
     with pytest.raises(ValueError, match=r"validation error|not one sum for each key"):
