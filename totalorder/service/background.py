@@ -12,15 +12,12 @@ import threading
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from functools import cache, partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 from weakref import WeakSet
 
 from totalorder.errors import Error, StateError
 from totalorder.service.log import log_failure
 from totalorder.service.worker.supervisor import Worker
-
-if TYPE_CHECKING:
-    from totalorder.service.service import Service
 
 T = TypeVar("T")
 PREPARE_S, SHUTDOWN_S = 10.0, 15.0
@@ -35,7 +32,7 @@ _instances = WeakSet["Background"]()
 class Background:
     """It belongs to one service. Any thread may use it."""
 
-    def __init__(self, service: "Service") -> None:
+    def __init__(self, service: Any) -> None:
         self._service = service
         self._thread: threading.Thread | None = None
         self._calls: set[Future[Any]] = set()
@@ -61,7 +58,7 @@ class Background:
 
     def _launch(self) -> Worker:
         self._join()
-        worker = self._service._start()
+        worker: Worker = self._service._start()
         self._is_paused = False
         self._thread = threading.Thread(target=run_logged, args=(worker,), name="totalorder-service", daemon=True)
         self._thread.start()
