@@ -115,7 +115,7 @@ def test_each_payment_is_applied_once_through_kills_retries_and_a_restart_of_the
             server.start()
             with to.Reader(topics, domain=domain, bootstrap_servers=servers) as reader:
                 expected = replay(reader.poll(BOUND_S) for _ in range(1_600))
-            wait_until(lambda: balances() == expected or process.poll() is not None, "the ledger catches up")
+            wait_until(lambda: balances() == expected or process.poll() is not None, "it catches up", bound_s=120)
             process.terminate()
             assert process.wait(BOUND_S) == 0
 

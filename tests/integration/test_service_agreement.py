@@ -276,7 +276,8 @@ def test_the_old_release_goes_on_while_the_new_one_lacks_its_migration(shop, cap
     shop.submit(us, {"id": 1, "code": 7})
     shop.stop(us)
     shop.launch("us", release="2", **things(is_unique=True))
-    wait_until(lambda: eu._worker._history.agreement.leadership.lead.release == "2", "it leads", bound_s=BOUND_S)
+    statuses = eu._worker._history.agreement.statuses
+    wait_until(lambda: statuses["ledger.us"].state == "held", "it reports that", bound_s=BOUND_S)
 
     shop.submit(eu, {"id": 2, "code": 8})
     assert not [line for line in caplog.messages if "'ledger.eu' is held" in line]

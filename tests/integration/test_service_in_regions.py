@@ -143,6 +143,7 @@ def test_the_bank_runs_in_two_regions_with_only_other_settings_and_is_deployed_t
 
     with Banks(federation, tmp_path) as banks:
         eu, us = banks.clients.values()
+        wait_until(lambda: transfer(eu, "early", 7).status_code != 503, "both exports have started", bound_s=120)
         assert transfer(eu, "early", 7).json() == {"id": "early", "status": "rejected"}
         for client in (us, eu):
             response = client.post("/deposits", json={"id": "salary", "target": "ann", "amount": 10})

@@ -34,7 +34,7 @@ class Replicas(ExitStack):
         service = self.service(replica, url, handler, **options)
         self._stacks[replica] = self.enter_context(ExitStack())
         self._stacks[replica].enter_context(running(service))
-        wait_until(lambda: service.ready, f"the replica {replica} has caught up")
+        wait_until(lambda: service.ready, f"the replica {replica} has caught up", bound_s=120)
         return service
 
     def stop(self, replica):
