@@ -40,7 +40,7 @@ class Entry(Base):
     __tablename__ = "entries"
     id: Mapped[int] = mapped_column(primary_key=True)  # the service numbers it
     account_name: Mapped[str] = mapped_column(ForeignKey(Account.name), index=True)
-    amount: Mapped[int]
+    amount: Mapped[int] = mapped_column(BigInteger)
     booked_at: Mapped[datetime] = mapped_column(server_default=func.now())
     account: Mapped[Account] = relationship()
 
