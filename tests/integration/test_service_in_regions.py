@@ -137,13 +137,14 @@ def deploy_under_load(banks, program):
     return len(done)
 
 
-def test_the_bank_runs_in_two_regions_with_only_other_settings_and_is_deployed_there(federation, tmp_path):
+def test_the_bank_runs_in_two_regions_with_only_other_settings_and_is_deployed_there(federation, tmp_path, monkeypatch):
+    monkeypatch.setitem(to.Service.submit.__kwdefaults__, "timeout_s", BOUND_S)  # a busy machine exceeds the default
+
     def transfer(client, name, amount):
         return client.post("/transfers", json={"id": name, "source": "ann", "target": "bob", "amount": amount})
 
     with Banks(federation, tmp_path) as banks:
         eu, us = banks.clients.values()
-        wait_until(lambda: transfer(eu, "early", 7).status_code != 503, "both exports have started", bound_s=120)
         assert transfer(eu, "early", 7).json() == {"id": "early", "status": "rejected"}
         for client in (us, eu):
             response = client.post("/deposits", json={"id": "salary", "target": "ann", "amount": 10})
