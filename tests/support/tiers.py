@@ -10,6 +10,8 @@ import pytest
 _SEED_SHARE, _COUNTED_SEEDS = 4, 25
 """CI runs one in four values of a `seed` parameter below 25. It runs all higher ones, which may be regressions."""
 SHARES = 100
+_DEFAULT_TIMEOUT_S = 300
+"""The `timeout` of pyproject.toml."""
 
 
 def markers_of(item: pytest.Item) -> list[str]:
@@ -30,9 +32,12 @@ def markers_of(item: pytest.Item) -> list[str]:
 
 
 def share_of(items: list[pytest.Item], number: int) -> list[pytest.Item]:
-    """Return one of the shares of the long tier. They get its tests in turn, so that they take a similar time.
-
-    A long test with Spark can take ten minutes, so it is in none.
-    """
-    tier = [item for item in items if item.get_closest_marker("long") and not item.get_closest_marker("spark")]
+    """Return one of the shares of the long tier. They get its tests in turn, so that they take a similar time."""
+    tier = [item for item in items if item.get_closest_marker("long") and not _may_be_very_long(item)]
     return tier[number % SHARES :: SHARES]
+
+
+def _may_be_very_long(item: pytest.Item) -> bool:
+    """Whether a test uses Spark or raises its timeout. Such a test can take ten minutes, so it is in no share."""
+    timeout = item.get_closest_marker("timeout")
+    return bool(item.get_closest_marker("spark") or (timeout and timeout.args[0] > _DEFAULT_TIMEOUT_S))

@@ -66,6 +66,15 @@ def test_consecutive_shares_have_each_long_test_once():
 
 
 @pytest.mark.parametrize(
+    ("marker", "is_shared"),
+    [(pytest.mark.spark, False), (pytest.mark.timeout(301), False), (pytest.mark.timeout(300), True)],
+)
+def test_no_share_has_a_test_that_may_be_very_long(marker, is_shared):
+    item = SimpleNamespace(get_closest_marker={"long": True, marker.name: marker}.get)
+    assert share_of([item], 0) == [item] * is_shared
+
+
+@pytest.mark.parametrize(
     ("strict", "failed"), [("", set()), ("1", {"in_body", "in_fixture", "by_marker", "other_reason", "module"})]
 )
 def test_only_undeclared_skips_fail_and_only_in_ci(strict, failed, tmp_path):
