@@ -27,7 +27,7 @@ def small(*, m: int = 2, events: int = 3_000) -> Domain:
     return domain
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(("shape", "group", "advanced"), [(0.349, 45.4, 17.8), (0.901, 17.7, 4.1)])
 def test_the_workload_is_the_papers(shape: float, group: float, advanced: float) -> None:
     workload = Workload(topics=1_000, shape=shape)

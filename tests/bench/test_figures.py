@@ -51,7 +51,7 @@ def test_groups_and_deltas_are_the_engines(m: int) -> None:
     assert sum(mine for mine, _ in deltas) > len(deltas)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(("shape", "mean", "delta"), [(0.349, 45.2, 17.9), (0.901, 17.8, 4.1)])
 def test_sizes_at_the_papers_leftmost_point(shape: float, mean: float, delta: float) -> None:
     two, one = timestamp_sizes(Workload(topics=1_000, shape=shape), 10_000, 10, 40_000).values()

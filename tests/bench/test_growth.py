@@ -58,7 +58,7 @@ def test_a_claim_that_is_exceeded_is_named_with_its_line() -> None:
     assert line == "Growth limit exceeded: cold bytes has exponent 1.01 in topic-subscriptions; the limit is 1"
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(("size", "fails"), [(Size.SMOKE, False), (Size.QUICK, True), (Size.FULL, True)])
 def test_only_the_smallest_sizes_may_exceed_a_claim(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, size: Size, fails: bool

@@ -86,6 +86,6 @@ PAYMENTS = [
 ]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_replicas_agree(bank):
     check_handler(bank.apply, PAYMENTS, store=partial(new_store, bank), keys=bank.rows, deserializer=bank.parse)

@@ -172,7 +172,7 @@ def test_the_producer_writes_the_described_load(broker, new_topic, compression, 
     assert (sum(map(len, batches)) < 400) == batched
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_failed_producer_reports_its_cause(broker):
     with JavaProducer(broker.bootstrap_servers, "unknown") as producer:
         producer.start(["a"], 1, 1, 1)

@@ -70,7 +70,7 @@ def test_a_process_that_fails_ends_the_run_with_an_error():
         asyncio.run(child.result())
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_smoke_run_measures_every_server_and_both_failovers(tmp_path):
     data = json.loads(json.dumps(command.run(Request(size=Size.SMOKE, out=tmp_path)).data))
     assert len(data["fanout"]) == 6

@@ -101,7 +101,7 @@ def test_the_union_of_routes_is_the_tree_that_relays_build_by_messages(topology)
     assert len(set(parents.values())) > 1
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_the_command_writes_its_data_and_plot(tmp_path):
     outcome = command.run(Request(size=Size.SMOKE, out=tmp_path))
     data, plot = outcome.write()

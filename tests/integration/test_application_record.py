@@ -168,6 +168,7 @@ def check_service(kind, rows, shop):
     assert any(row["tag"] == "redelivered" for row in rows)
 
 
+@pytest.mark.long
 def test_deliveries_agree_with_the_handlers_own_logs(broker, new_topic, unique_name, spark, tmp_path):
     topic, dead_letters = new_topic("orders", partitions=2), new_topic("parked", cleanup_policy="compact")
     where = {"domain": unique_name("record"), "bootstrap_servers": broker.bootstrap_servers}

@@ -38,6 +38,7 @@ def transfer(server):
     return server.request("/transfers", {"id": uuid.uuid4().hex, "source": "ann", "target": "bob", "amount": 3})[1]
 
 
+@pytest.mark.long
 def test_two_servers_share_the_default_database_and_one_continues_after_the_other_stops(bank):
     bank.deposit(id="before-the-start", target="ann", amount=10)
     with ExitStack() as first, ThreadPoolExecutor() as pool:
@@ -225,11 +226,12 @@ def publish_round(bank, number, count):
     return [violation, BAD_EVENT]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("batch_sizes", "rounds", "count"),
     [
         pytest.param((2, 100), 1, 20, id="short"),
-        pytest.param((1, 1_000), 5, 400, id="long", marks=[pytest.mark.long, pytest.mark.timeout(1800)]),
+        pytest.param((1, 1_000), 5, 400, id="long", marks=pytest.mark.timeout(1800)),
     ],
 )
 def test_banks_with_different_batch_limits_end_equal(bank, database, batch_sizes, rounds, count):

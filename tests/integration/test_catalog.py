@@ -85,7 +85,7 @@ def spark_sql(folder: Path, script: str) -> list[str]:
     return done.stdout.splitlines()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.spark
 @pytest.mark.timeout(900)
 def test_spark_sql_finds_a_planted_violation_through_the_views(

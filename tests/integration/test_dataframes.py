@@ -244,6 +244,7 @@ def test_micro_batches_are_consecutive_and_the_first_is_replayed_from_the_same_s
         end_after(stream, end | {"end": f"{shop.domain}/former/1"})
 
 
+@pytest.mark.long
 def test_before_spark_4_2_only_the_first_batch_of_a_run_exceeds_the_limit(shop):
     offsets = [{}]
 
@@ -303,6 +304,7 @@ def test_deleted_events_fail_a_query_unless_allowed_and_deleted_stamps_always_do
     assert set(shop.batch(failOnDataLoss="false")) < set(every[1:])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("tasks", ["1", "3"])
 def test_each_run_of_a_planned_batch_reads_what_kafka_has_then(shop, tasks):
     from_empty, every = shop.planned(), shop.send(0, 6)
@@ -321,6 +323,7 @@ def test_each_run_of_a_planned_batch_reads_what_kafka_has_then(shop, tasks):
             strict()
 
 
+@pytest.mark.long
 def test_earliest_fails_rather_than_leave_out_retained_events_and_each_remedy_works(shop):
     before, _, after = shop.send(0, 5), shop.send(1), shop.send(0)
     shop.delete(shop.topics[1], 1)
@@ -362,6 +365,7 @@ def test_topics_from_keys_need_no_kafka_topic(shop):
     wait_until(lambda: shop.batch(subscribe="ann"), "the event is read")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", ["subscribe", "subscribePattern"])
 def test_a_restart_that_adds_a_topic_with_events_needs_its_start(shop, kind):
     missed, own = shop.send(1), shop.send(0)
@@ -392,6 +396,7 @@ def test_a_restart_adds_a_topic_whose_first_event_follows_the_checkpoint(shop):
     assert rows_after(shop.stream(), first)[1] == later
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("shop", [{"stamps": 2}], indirect=True)
 def test_idle_topics_make_no_batches_and_no_loss_when_stamps_expire(shop, monkeypatch):
     def expire():
@@ -430,6 +435,7 @@ def test_idle_topics_make_no_batches_and_no_loss_when_stamps_expire(shop, monkey
         end_after(quiet(), start)
 
 
+@pytest.mark.long
 def test_a_loss_of_unstamped_records_reaches_an_idle_stream(shop):
     shop.send(0)
     stream, topic = shop.stream(subscribe=shop.topics[0]), shop.topics[0]

@@ -125,6 +125,7 @@ def test_spark_settings_fixed_by_the_first_run_are_kept(
     assert_by_engine(settings)
 
 
+@pytest.mark.long
 def test_topics_by_key_on_two_shards_with_events_that_name_none(
     broker: LocalBroker, producer: KafkaProducer, spark: SparkSession, new_topic: NewTopic, domain: str, tmp_path: Path
 ) -> None:

@@ -161,6 +161,7 @@ def test_loss_before_startup_stops_the_job_or_is_recorded_in_the_order(
     judge(anew)
 
 
+@pytest.mark.long
 def test_loss_while_the_job_runs_is_recorded_in_the_order(
     log: Log, spark: SparkSession, domain: str, tmp_path: Path
 ) -> None:

@@ -142,6 +142,7 @@ def record_of(settings: Settings) -> DomainRecord:
     return DomainRecord.decode((Path(settings.checkpoint_dir) / RECORD).read_text(encoding="utf-8"), "here")
 
 
+@pytest.mark.long
 def test_recreated_topic_is_stamped_as_a_new_topic(
     world: World, spark: SparkSession, domain: str, tmp_path: Path
 ) -> None:

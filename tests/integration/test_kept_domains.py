@@ -48,7 +48,7 @@ def is_read(folder: Path) -> bool:
 IS_READ = {name: is_read(path.parent) for name, path in ARCHIVES.items()}
 
 
-@pytest.mark.long  # tests/totalorder/upgrade continues the domain of each release in CI.
+@pytest.mark.long  # tests/totalorder/upgrade continues the first and the latest stored domain in CI.
 @pytest.mark.parametrize("name", ARCHIVES)
 def test_stored_domain_continues_or_is_refused_by_its_version(name: str, spark: SparkSession, tmp_path: Path) -> None:
     domain = unpacked(ARCHIVES[name], tmp_path)
@@ -133,6 +133,7 @@ def newer_ends(checkpoint: Path) -> None:
     path.write_text("\n".join([head, metadata, ours, *rest]))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("raise_version", [newer_record, newer_ends])
 def test_unsupported_version_stops_the_job_before_it_stamps(
     raise_version: Callable[[Path], None], tmp_path: Path

@@ -170,6 +170,7 @@ class Collected:
         patched.setattr(frames, "toArrow", spied)
 
 
+@pytest.mark.long
 def test_values_and_records_of_any_size_come_in_parts(
     make_world: MakeWorld, spark: SparkSession, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -554,6 +555,7 @@ def test_tables_of_another_version_are_refused_and_left_as_they_are(
         LineageTables(spark, str(tmp_path), "d").open()
 
 
+@pytest.mark.long
 def test_times_beyond_python_s_and_a_root_of_two_lines(spark: SparkSession, tmp_path: Path) -> None:
     """A producer that writes microseconds instead of milliseconds gives timestamps in the year 58881."""
     memory, root = MemoryTables(), str(tmp_path / "two\n`lines`")

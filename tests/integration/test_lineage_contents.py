@@ -40,7 +40,7 @@ def kafka(broker, kafka_admin, unique_name, tmp_path):
 @pytest.mark.parametrize(
     ("path", "options"),
     [
-        ("executors", ("keys", "headers")),
+        pytest.param("executors", ("keys", "headers"), marks=pytest.mark.long),
         pytest.param("executors", ("keys",), marks=pytest.mark.long),
         ("driver", ("keys", "headers", "payload")),
         pytest.param("driver", ("headers",), marks=pytest.mark.long),

@@ -100,8 +100,9 @@ def test_the_job_reads_around_overlapping_ranges_and_a_batch_that_was_never_stam
     assert read(kafka) == [*VALUES[:2], *[None] * 4, *VALUES[8:]]
 
 
+@pytest.mark.long
 @pytest.mark.spark
-@pytest.mark.parametrize("on_executors", [False, pytest.param(True, marks=pytest.mark.long)])
+@pytest.mark.parametrize("on_executors", [False, True])
 def test_the_job_names_a_corrupt_batch_and_continues_after_the_repairs(kafka, broker, spark, monkeypatch, on_executors):
     if on_executors:
         monkeypatch.setattr(plan, "BULK_BYTES", 1)
@@ -173,6 +174,7 @@ def domain(tmp_path):
         yield Restorable(broker, tmp_path)
 
 
+@pytest.mark.long
 @pytest.mark.spark
 def test_a_restore_is_named_and_the_job_continues_under_a_new_root(domain, spark, tmp_path):
     kafka = domain.kafka

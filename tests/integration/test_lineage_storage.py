@@ -125,6 +125,7 @@ def test_a_row_that_a_deletion_vector_hides_is_missing(spark, root, capfd):
     assert "VIOLATED" in capfd.readouterr().out
 
 
+@pytest.mark.long
 @pytest.mark.spark
 def test_an_append_survives_a_compaction_that_changes_the_retention(spark, tmp_path, monkeypatch):
     """`compact_table` takes no lock, as on HDFS. It runs while the append's transaction is open."""

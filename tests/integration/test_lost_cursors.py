@@ -25,6 +25,7 @@ def in_another_history():
         yield
 
 
+@pytest.mark.long
 def test_an_export_continues_after_the_advised_reset(broker, unique_name):
     with Shop(broker.bootstrap_servers, unique_name("shop")) as shop:
         with in_another_history(), shop.exporting(live=False) as running:
@@ -37,6 +38,7 @@ def test_an_export_continues_after_the_advised_reset(broker, unique_name):
         assert [record.value for record in shop.exported()] == [b"reused"] * 2
 
 
+@pytest.mark.long
 def test_transactions_continue_after_the_advised_resync(broker, kafka_admin, unique_name, tmp_path):
     path = tmp_path / "replica.db"
 

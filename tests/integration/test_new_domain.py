@@ -16,6 +16,7 @@ pytestmark = [pytest.mark.broker, pytest.mark.spark]
 BOUND_S = 200
 
 
+@pytest.mark.long
 def test_a_service_that_moves_to_a_new_domain_repeats_events_and_misses_none(
     broker, spark, new_topic, unique_name, tmp_path
 ):

@@ -185,9 +185,10 @@ def events_with_two_digests(folder):
     return sum(replicas > 1 for replicas in Counter(g for g, _ in reported).values())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("kills", "keeps_most_receipts"),
-    [pytest.param((1, 1, 1), True, id="3"), pytest.param((17, 17, 16), False, id="50", marks=pytest.mark.long)],
+    [pytest.param((1, 1, 1), True, id="3"), pytest.param((17, 17, 16), False, id="50")],
 )
 @pytest.mark.timeout(1_800)
 def test_tables_and_shipments_equal_a_replay_through_kills(

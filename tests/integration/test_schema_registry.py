@@ -329,6 +329,7 @@ def test_undecodable_event_ends_run_and_stays_pending(shop_of: MakeShop, trouble
         assert [None if each is None else each.value for each in rest] == troubled.values[1:]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("trouble", OF_REGISTRY.values(), ids=OF_REGISTRY)
 def test_decoding_is_retried_until_the_registry_responds(shop_of: MakeShop, trouble: Trouble) -> None:
     troubled = Troubled(shop_of(1), trouble)

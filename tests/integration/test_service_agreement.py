@@ -190,6 +190,7 @@ def test_old_code_does_not_reject_a_request_of_a_new_type(shop, caplog):
     assert asyncio.run(us.result("r", timeout_s=BOUND_S)) == 15
 
 
+@pytest.mark.long
 def test_new_code_repeats_the_rejection_of_an_event_that_came_before_it(shop):
     eu = shop.start("eu", only_payments)
     shop.publish(pay(5, kind="refund"))
@@ -271,6 +272,7 @@ def test_a_missing_migration_holds_its_replica(shop, caplog):
     assert sql(shop.urls["us"], "SELECT id FROM things ORDER BY id") == [(1,), (3,)]
 
 
+@pytest.mark.long
 def test_the_old_release_goes_on_while_the_new_one_lacks_its_migration(shop, caplog):
     eu, us = (shop.start(replica, **things(is_unique=False)) for replica in ("eu", "us"))
     shop.submit(us, {"id": 1, "code": 7})
@@ -283,6 +285,7 @@ def test_the_old_release_goes_on_while_the_new_one_lacks_its_migration(shop, cap
     assert not [line for line in caplog.messages if "'ledger.eu' is held" in line]
 
 
+@pytest.mark.long
 def test_a_constraint_of_one_database_rejects_nothing(shop, caplog):
     eu, us = shop.start("eu"), shop.start("us")
     sql(shop.urls["eu"], "ALTER TABLE accounts ADD CONSTRAINT small CHECK (balance < 10)")
@@ -294,6 +297,7 @@ def test_a_constraint_of_one_database_rejects_nothing(shop, caplog):
     shop.await_balances("eu", ann=50)
 
 
+@pytest.mark.long
 def test_a_registry_that_fails_for_one_replica_holds_only_that_one(shop, caplog):
     def unavailable(event):
         if is_broken:
@@ -336,6 +340,7 @@ def test_a_copy_without_the_services_tables_is_refused(lost, replica, message, s
     assert shop.balances("ap") == {"ann": 5}
 
 
+@pytest.mark.long
 def test_a_service_that_began_with_rows_gets_a_replica_only_from_them_or_a_backup(shop):
     for replica in ("eu", "us"):
         Base.metadata.create_all(engine := sa.create_engine(shop.urls[replica]))
@@ -391,7 +396,7 @@ def refuses(service):
     return False
 
 
-@pytest.mark.parametrize("handler", [reads_the_clock, uses_a_random_default])
+@pytest.mark.parametrize("handler", [reads_the_clock, pytest.param(uses_a_random_default, marks=pytest.mark.long)])
 def test_of_replicas_with_an_impure_handler_only_one_goes_on(handler, shop):
     services = [shop.start(replica, handler) for replica in ("eu", "us", "ap")]
     shop.publish(pay(1))
@@ -469,7 +474,9 @@ def test_a_bug_fails_its_request_alone_which_is_retried_after_the_fix(shop):
     assert shop.kept("eu") == []
 
 
-@pytest.mark.parametrize(("amount", "balance", "topic"), [(13, 1, "events"), (60, 61, ":due")])
+@pytest.mark.parametrize(
+    ("amount", "balance", "topic"), [(13, 1, "events"), pytest.param(60, 61, ":due", marks=pytest.mark.long)]
+)
 def test_one_command_fails_a_held_event_or_timer_on_all_replicas(amount, balance, topic, shop, caplog):
     def timer(amount: int, state):
         with_a_bug(pay(amount), state)

@@ -38,7 +38,9 @@ def create(domain, servers, topic, url, starts):
 """
 
 
-@pytest.mark.parametrize(("kind", "starts"), [("sqlite", True), ("postgresql", False)])
+@pytest.mark.parametrize(
+    ("kind", "starts"), [pytest.param("sqlite", True, marks=pytest.mark.long), ("postgresql", False)]
+)
 def test_forked_processes_serve_blocking_calls(kind, starts, broker, new_topic, unique_name, tmp_path, pytestconfig):
     def pay(number):
         with closing(HTTPConnection(*listener.getsockname(), timeout=2 * BOUND_S)) as client:

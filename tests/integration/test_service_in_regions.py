@@ -184,6 +184,7 @@ def book(guest: str, state: to.State) -> int:
     return state.add(Seat(state.next_id(), guest, state.event.site)).number
 
 
+@pytest.mark.long
 def test_a_service_reads_a_federation_and_publishes_to_its_home(federation, tmp_path):
     def replica_in(region):
         where = {"federation": federation, "home": region, "database": f"sqlite:///{tmp_path}/{region}.db"}
@@ -211,6 +212,7 @@ def test_a_service_reads_a_federation_and_publishes_to_its_home(federation, tmp_
     asyncio.run(serve(*map(replica_in, REGIONS)))
 
 
+@pytest.mark.long
 def test_regions_share_timers_and_outputs_and_are_compared_and_switched(federation, tmp_path, capsys):
     """Each region has a replica that reads its export. A third one subscribes to the federation."""
 

@@ -259,7 +259,7 @@ def test_json_from_spark_is_valid_and_complete_for_every_type(sql: Callable[...,
     assert len(sql("SELECT * FROM range(0, 2500, 1, 3)", "--json", "--engine", "spark").splitlines()) == 2500
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.spark
 def test_spark_shows_the_same_tables_and_columns(sql: Callable[..., str]) -> None:
     assert sql("SHOW TABLES", "--csv") == sql("SHOW TABLES", "--csv", "--engine", "spark")

@@ -539,6 +539,7 @@ def test_goes_on_with_a_topic_that_was_created_again(
     assert {source.topic_id for source in position.sources if source.topic == topic} == {topic_id}
 
 
+@pytest.mark.long
 def test_unread_stamped_events_of_a_deleted_topic_are_lost(
     broker: LocalBroker,
     producer: KafkaProducer,

@@ -83,6 +83,7 @@ def test_the_range_that_retention_removed_is_named_for_every_partition(
     assert "--on-lost" not in told.remedy, "a transport cannot know whether the loss can be skipped"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("again", [0, 3, 10, 15])
 def test_a_topic_that_is_made_again_under_its_reader(
     transport: KafkaTransport,

@@ -70,6 +70,7 @@ def subscribed(own: LocalBroker, domain: str) -> Iterator[Told]:
         yield told
 
 
+@pytest.mark.long
 def test_dead_sequencer_and_frozen_broker_are_reported_as_stalls(
     own: LocalBroker, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -41,6 +41,7 @@ def own(_own: LocalBroker) -> LocalBroker:
     return _own
 
 
+@pytest.mark.long
 def test_subscriber_survives_a_broker_restart_and_fails_after_a_long_outage(own: LocalBroker, client: Client) -> None:
     servers, domain = own.bootstrap_servers, f"restarted-{client}"
     with ThreadSequencer(servers, domain, ["orders"]):
@@ -102,6 +103,7 @@ def test_frozen_broker_is_tolerated_until_the_outage_timeout(own: LocalBroker, c
     assert bearable_s - 1 < said_s <= took_s + 1 < 2 * bearable_s
 
 
+@pytest.mark.long
 def test_records_sent_during_a_broker_freeze_are_all_written_in_order(
     own: LocalBroker, make_transport: Callable[..., KafkaTransport]
 ) -> None:
@@ -162,6 +164,7 @@ def test_broker_that_accepts_no_records_ends_the_subscriber_at_the_outage_timeou
             _until(lambda: subscriber.poll(1), 30)
 
 
+@pytest.mark.long
 def test_producer_closes_in_time_without_a_producer_id(own: LocalBroker, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(kafka_clients, "CLOSE_TIMEOUT_S", 0.2)
     with kafka_clients.producer(own.bootstrap_servers) as producer:
@@ -196,6 +199,7 @@ def signalled(when: Callable[[], bool]) -> Iterator[None]:
         signal.signal(signal.SIGUSR1, former)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("waits", ["ack", "close"])
 def test_call_that_waits_for_a_broker_logs_it_and_can_be_interrupted(
     waits: str, own: LocalBroker, client: Client, caplog: pytest.LogCaptureFixture

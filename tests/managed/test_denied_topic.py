@@ -66,6 +66,7 @@ def with_batches(job, work):
         return working.result()
 
 
+@pytest.mark.long
 def test_other_topics_continue_and_the_denied_one_returns(service, shop, monkeypatch):
     def subscribe(topic, **where):
         return stack.enter_context(Subscriber([topic], id=topic, live=True, **shop.where | where))

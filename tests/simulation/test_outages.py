@@ -17,7 +17,7 @@ STEPS = 2_500
 
 
 @pytest.mark.timeout(3600)
-@pytest.mark.parametrize("has_earlier", [False, True])
+@pytest.mark.parametrize("has_earlier", [False, pytest.param(True, marks=pytest.mark.long)])
 @pytest.mark.parametrize(
     "seeds", [pytest.param(SEEDS[:16], marks=pytest.mark.slow), pytest.param(SEEDS[16:], marks=pytest.mark.long)]
 )

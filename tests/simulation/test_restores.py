@@ -22,8 +22,9 @@ def refusals_in(seeds, tmp_path):
     return refusals
 
 
+@pytest.mark.long
 @pytest.mark.timeout(1_200)
-@pytest.mark.parametrize("seeds", [range(5), pytest.param(range(5, 30), marks=pytest.mark.long)], ids=["few", "many"])
+@pytest.mark.parametrize("seeds", [range(5), range(5, 30)], ids=["few", "many"])
 def test_every_record_is_delivered_or_the_position_is_refused(seeds, tmp_path):
     assert refusals_in(seeds, tmp_path).keys() == {"start", "running"}
 

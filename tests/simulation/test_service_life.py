@@ -34,6 +34,7 @@ def test_a_life_keeps_the_guarantees(seed):
     check(seed)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("fault", FOUND)
 def test_a_life_that_found_a_fault(fault):
     check(FOUND[fault])

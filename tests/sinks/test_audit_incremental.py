@@ -148,6 +148,7 @@ def test_a_repeat_with_a_forged_position_is_found() -> None:
     assert_found("duplicates", world, World(world.tables | {"deliveries": [*world["deliveries"], again]}))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("m", [1, 2])
 def test_a_late_receipt_that_precedes_proven_deliveries_is_found(m: int) -> None:
     world = small(m=m)

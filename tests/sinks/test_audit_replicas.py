@@ -55,6 +55,7 @@ def incrementally(evidence, world):
     return found, outcome.after_g
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("us", "expected"),
     [
@@ -147,13 +148,13 @@ def test_a_difference_is_found_across_windows_without_its_receipt(evidence):
     assert incrementally(evidence, world) == ([("eu", "us", 18, after(9))], 16)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_an_earlier_release_in_an_earlier_window_is_no_difference(evidence):
     world = replicated({"eu": Replica(lost=[11]), "us": Replica(plain=[11], lost=range(12, 18))})
     assert [incrementally(evidence, through(world, batch)) for batch in (3, 4, 6)] == [([], 0), ([], 12), ([], 16)]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_replica_that_lags_is_compared_when_it_catches_up(evidence):
     world = replicated({"eu": RIGHT, "us": Replica(wrong=[10])})
     lagging = without(world, "deliveries", lambda row: row["subscriber"] == "us")

@@ -106,6 +106,7 @@ def test_sampled_offsets_are_saved_and_a_failed_guard_ends_the_sampling(shop, mo
     start_without_spark(shop.settings, meanwhile)
 
 
+@pytest.mark.long
 def test_a_changed_layout_waits_for_the_query(shop, kafka_admin):
     def reason(**changed):
         with capture_logs() as logs:
@@ -191,6 +192,7 @@ def outlast(shop, pass_a_minute):
     assert answers == [(Rejection if minute % 2 else Grant, f"n{minute}", 2 * minute + 3) for minute in range(60)]
 
 
+@pytest.mark.long
 def test_the_job_follows_an_hour_of_a_standbys_slices_and_requests(shop, monkeypatch):
     minutes, clock_ms = [], slice_writer.clock_ms
     monkeypatch.setattr(slice_writer, "clock_ms", lambda: clock_ms() + 60_000 * len(minutes))

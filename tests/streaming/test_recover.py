@@ -682,6 +682,7 @@ def test_a_reshard_that_is_refused_or_only_checked_leaves_the_old_checkpoint_its
     assert len(job.ends_of(job.names.stamps)) == 2
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("words", "code", "said"),
     [

@@ -109,7 +109,8 @@ def truncated(tmp_path_factory):
         yield domains
 
 
-@pytest.mark.parametrize(("new", "after"), [pytest.param(2, "p0 o11", marks=pytest.mark.long), (8, "o11 o12 p0 o13")])
+@pytest.mark.long
+@pytest.mark.parametrize(("new", "after"), [(2, "p0 o11"), (8, "o11 o12 p0 o13")])
 def test_a_truncation_costs_only_the_reused_offsets(truncated, new, after):
     shop, job = truncated[f"new{new}"]
     shop.publish(shop.orders, new, b"new")
@@ -143,6 +144,7 @@ def test_a_truncation_costs_only_the_reused_offsets(truncated, new, after):
         assert [next(consumer).value for _ in range(6 + new)] == [b"old"] * 5 + [b"new"] * (new + 1)
 
 
+@pytest.mark.long
 def test_a_repair_can_be_interrupted_at_each_step_and_survives_a_recovery(truncated, monkeypatch):
     def fail(*_):
         raise Error("interrupted")
@@ -191,6 +193,7 @@ def test_without_leader_epochs_the_operator_gives_the_offset(truncated, monkeypa
     assert shop.order() == f"{TEN} 5-10 o11"
 
 
+@pytest.mark.long
 def test_standbys_that_start_before_the_repair_do_not_enlarge_the_loss(truncated):
     shop, job = truncated["standby"]
     shop.publish(shop.orders, 8, b"new")
@@ -209,6 +212,7 @@ def test_standbys_that_start_before_the_repair_do_not_enlarge_the_loss(truncated
     assert shop.order() == f"{TEN} 5-10 p0 p1 o11 o12"
 
 
+@pytest.mark.long
 def test_a_job_whose_saved_offsets_miss_the_truncation_samples_no_new_record(truncated):
     shop, job = truncated["unsaved"]
     job.store.remove(truncation_guard.FILE)
@@ -277,7 +281,8 @@ def test_a_standby_leaves_out_a_truncated_partition_and_its_unstamped_start_is_k
 # --- corruption -------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("limit", [1_000, pytest.param(4, marks=pytest.mark.long)], ids=["slice", "divided"])
+@pytest.mark.long
+@pytest.mark.parametrize("limit", [1_000, 4], ids=["slice", "divided"])
 def test_corrupt_batches_before_stamping_are_skipped_in_order(broker, unique_name, tmp_path, limit):
     shop, job = started(broker, unique_name("shop"), tmp_path, max_events_per_batch=limit)
     first_ms = time.time_ns() // 1_000_000 - 1_000
@@ -321,6 +326,7 @@ def test_a_corrupt_batch_after_stamping_is_accepted_while_the_job_runs(broker, u
     shop.recover(check=True)
 
 
+@pytest.mark.long
 def test_a_batch_that_is_stamped_but_not_committed_needs_a_recovery_first(broker, unique_name, tmp_path):
     shop, job = started(broker, unique_name("shop"), tmp_path, 3)
     uncommit(job.folder)

@@ -27,7 +27,7 @@ def test_the_generated_pages_are_current():
     assert checked.returncode == 0, checked.stderr
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_the_check_names_changed_and_missing_pages(tmp_path):
     pages = shutil.copytree(ROOT / "docs/reference", tmp_path / "reference")
     (pages / "cli.md").write_text("# Commands\n")

@@ -43,6 +43,7 @@ def test_the_wheel_has_the_compiled_decoder_and_needs_no_numba(base: FreshPython
     assert "No module named 'numba'" in base.run("python", "-c", "import numba", code=1)
 
 
+@pytest.mark.long
 def test_without_a_compiler_the_installation_succeeds_and_a_busy_reader_warns_once(tmp_path: Path) -> None:
     python = FreshPython(tmp_path, "totalorder", has_compiler=False)
     python.install_from_git()

@@ -86,7 +86,7 @@ def advances_in(plans):
     return np.array((numbers, indexes, ends))[:, np.lexsort((indexes, numbers))]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_domain_at_the_limit_is_planned_published_and_replayed(tmp_path, monkeypatch):
     domain, rng, written = Domain(MAX_PLACES, str(tmp_path), monkeypatch), np.random.default_rng(0), []
     job, again, cuts = SourceCoordinator(domain.settings), None, CutsAssembler(domain="d")

@@ -110,7 +110,7 @@ def test_the_advised_flags_pass_a_repeated_table_a_damaged_record_and_a_foreign_
 
 
 @pytest.mark.broker
-@pytest.mark.slow
+@pytest.mark.long
 def test_resync_continues_from_a_new_snapshot_after_records_were_deleted(source):
     script = Script(source.connector)
     source.send(script.insert(parent=[1]))

@@ -74,6 +74,7 @@ def test_transactions_continue_exactly(source, tmp_path, kept_in):
     assert seen == list(map(source.id, commits))
 
 
+@pytest.mark.long
 def test_a_cursor_that_is_before_the_saved_position_continues_unless_records_lie_between(source, monkeypatch):
     one, two = source.busy(2)
     source.send(source.records(one))

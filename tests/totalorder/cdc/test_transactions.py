@@ -175,6 +175,7 @@ def test_a_transaction_may_exceed_the_limit_on_unacknowledged_events(source, mon
     assert [change[:5] for change in transaction.changes] == expected_changes(commit, model.TABLES)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("live", "has_events"), [(False, False), (True, False), (False, True)])
 def test_a_resync_passes_deleted_records_and_continues_without_its_argument(source, live, has_events):
     script = Script(source.connector)

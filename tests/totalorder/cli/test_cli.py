@@ -231,6 +231,7 @@ def test_every_way_into_the_command_is_that_one() -> None:
     assert "from totalorder.entry import main" in module.read_text(encoding="utf-8")
 
 
+@pytest.mark.long
 def test_absent_broker_is_a_message_and_exit_code_1() -> None:
     done = run("topics", "--bootstrap-servers", NOWHERE)
     assert done.returncode == 1

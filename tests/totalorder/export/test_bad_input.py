@@ -118,6 +118,7 @@ def test_a_foreign_record_stops_a_running_export_and_the_next_one(shop):
     assert shop.verify() == Verdict(equal=4, earlier=4)
 
 
+@pytest.mark.long
 def test_a_deleted_position_is_found_again_in_the_last_record(shop):
     shop.publish(10)
     shop.export(10, partitions=3)
@@ -131,6 +132,7 @@ def test_a_deleted_position_is_found_again_in_the_last_record(shop):
     assert [records.sequence_of(record.headers) for record in shop.exported()] == list(range(1, 21))
 
 
+@pytest.mark.long
 def test_an_event_that_the_target_cannot_hold_stops_the_export_after_the_earlier_ones(shop):
     out, now_ms, day_ms = f"{shop.domain}.out", round(time.time() * 1000), 86_400_000
     shop.create(out, max_message_bytes="2000", retention_ms=str(day_ms), message_timestamp_after_max_ms="60000")

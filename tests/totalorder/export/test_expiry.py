@@ -63,6 +63,7 @@ def stall(admin, topic, times=1):
     topic._before_commit = before_commit
 
 
+@pytest.mark.long
 def test_an_export_continues(shop, admin):
     with shop.exporting(to_kafka=SHORT) as running:
         wait_for_expired_id(admin, running.export.topic.topic)

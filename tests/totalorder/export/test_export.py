@@ -78,7 +78,7 @@ def test_each_partition_is_the_filtered_order_of_its_header_values(shop):
     assert shop.verify() == Verdict(equal=50)
 
 
-@pytest.mark.parametrize("live", [True, False])
+@pytest.mark.parametrize("live", [True, pytest.param(False, marks=pytest.mark.long)])
 def test_a_pattern_exports_new_topics_from_their_first_events_whether_running_or_stopped(shop, live):
     pattern = {"pattern": f"{shop.domain}-.*"}
 
@@ -114,7 +114,8 @@ def join(shop, stem, events, before_stamps=lambda: None):
     shop.order(events, topics=[topic])
 
 
-@pytest.mark.parametrize(("live", "resets"), [(True, False), pytest.param(False, True, marks=pytest.mark.long)])
+@pytest.mark.long
+@pytest.mark.parametrize(("live", "resets"), [(True, False), (False, True)])
 def test_a_pattern_export_is_verified_from_its_first_record_if_only_new_topics_follow_its_backlog(shop, live, resets):
     pattern = {"pattern": f"{shop.domain}-.*"}
     shop.order(len(shop.publish(4)))
@@ -198,6 +199,7 @@ def test_a_writer_that_was_replaced_between_transactions_reports_it(shop):
     assert shop.exported() == []
 
 
+@pytest.mark.long
 def test_a_start_that_another_process_has_overtaken_repeats_nothing(shop, monkeypatch):
     shop.publish(20)
     shop.export(20)

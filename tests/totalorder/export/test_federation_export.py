@@ -39,6 +39,7 @@ def test_a_standby_continues_while_a_remote_site_has_no_job(sites, monkeypatch):
         sites.jobs["us"].stamping.set()
 
 
+@pytest.mark.long
 def test_an_export_outlasts_an_unreachable_site(sites):
     with sites.service() as service:
         with sites.exporting():

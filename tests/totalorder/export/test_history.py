@@ -80,7 +80,7 @@ def test_an_export_that_starts_now_is_refused_before_and_after_its_first_record(
         assert billing.apply(subscriber, 1) == later
 
 
-@pytest.mark.parametrize("partitions", [1, 2])
+@pytest.mark.parametrize("partitions", [pytest.param(1, marks=pytest.mark.long), 2])
 def test_an_export_needs_a_start_after_retention_and_is_then_partial(shop, partitions):
     shop.send(shop.orders, partition=0)
     shop.order(1)
@@ -96,7 +96,7 @@ def test_an_export_needs_a_start_after_retention_and_is_then_partial(shop, parti
         shop.run(None, id="copy", topics=[out], to=f"{shop.domain}.copy")
 
 
-@pytest.mark.parametrize("kind", ["sqlite", "kafka"])
+@pytest.mark.parametrize("kind", ["sqlite", pytest.param("kafka", marks=pytest.mark.long)])
 def test_a_topic_that_is_filled_again_is_refused_by_a_running_service_and_the_next(billing, kind):
     store = billing.enter_context(to.KafkaPositions(f"{billing.domain}.own", bootstrap_servers=billing.servers))
     given = {"positions": store} if kind == "kafka" else {}
@@ -113,6 +113,7 @@ def test_a_topic_that_is_filled_again_is_refused_by_a_running_service_and_the_ne
         billing.subscriber(**given)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("start", "error"), [("earliest", "repeats events"), ("now", "has skipped events")])
 def test_a_service_stops_where_a_reset_has_moved_the_export(billing, start, error):
     billing.publish(2)

@@ -176,7 +176,7 @@ def test_a_position_whose_stamps_were_deleted_continues_after_the_advised_reset(
     [
         "target",
         pytest.param("target of the first release", marks=pytest.mark.long),
-        "position",
+        pytest.param("position", marks=pytest.mark.long),
         pytest.param("both", marks=pytest.mark.long),
     ],
 )
@@ -197,6 +197,7 @@ def test_the_loss_of_the_last_transaction_is_noticed_and_repaired(shop, loser):
     assert numbers == sorted(set(numbers))
 
 
+@pytest.mark.long
 def test_a_loss_in_one_of_several_partitions_needs_a_new_topic(shop):
     truncate_target(shop, 3, export_singly(shop, 4, partitions=2)[-1])
     with pytest.raises(StateError, match="has lost records") as error:

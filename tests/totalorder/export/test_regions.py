@@ -290,7 +290,7 @@ def two_running_regions(regions):
     regions.wait_for(2, "eu", "us")
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_deleted_topic_is_rebuilt_for_backups_of_different_ages_and_never_applied_twice(regions, capsys):
     def fill(service):
         return regions.call(

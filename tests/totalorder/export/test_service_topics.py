@@ -55,6 +55,7 @@ def regions(broker, unique_name, tmp_path):
         yield made
 
 
+@pytest.mark.long
 def test_an_earlier_export_continues_with_the_services_topics_unless_it_would_miss_records(regions, monkeypatch):
     where = {"where": "_key IS NULL"}
     with monkeypatch.context() as earlier:
@@ -136,6 +137,7 @@ def test_the_history_is_mirrored_through_restarts_a_seal_and_a_rejoin(regions):
     regions.expect("eu", None, "e1", "e2", "e3")
 
 
+@pytest.mark.long
 def test_a_catch_up_marks_a_seal_that_the_export_never_saw(regions):
     regions.write("us", "history", "u1")
     for site in ("eu", "us"):
@@ -151,6 +153,7 @@ def test_a_catch_up_marks_a_seal_that_the_export_never_saw(regions):
     assert regions.history("us", None) == ["u1", "seal"]
 
 
+@pytest.mark.long
 def test_two_exports_of_a_region_mirror_through_an_outage_and_a_recreated_topic(regions, caplog):
     def wait_for(*values):
         def has_all():

@@ -93,6 +93,7 @@ def test_catch_up_by_stamps_ends_at_the_last_record_of_an_earlier_process(region
             assert list(service.catch_up(BOUND_S)) == []
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("export", "text"),
     [("exprot", "a response from export 'exprot'"), ("nowhere/export", r"There is no topic nowhere\.positions")],

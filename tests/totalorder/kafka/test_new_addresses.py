@@ -37,7 +37,7 @@ def test_every_client_finds_a_broker_at_its_new_address(caplog):
     assert not tracebacks(caplog)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_metadata_from_the_bootstrap_server_does_not_end_an_outage(caplog):
     def scenario(client):
         def poll():

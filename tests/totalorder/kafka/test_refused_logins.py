@@ -85,7 +85,7 @@ def test_a_password_that_stays_wrong_ends_with_the_brokers_reason():
     assert not (failed := failures(scenario, CLIENTS)), failed
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_subscriber_ends_if_only_its_new_connections_are_refused():
     with cluster(2) as brokers:
         brokers.unlisted.add(1)

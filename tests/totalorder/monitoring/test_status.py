@@ -282,7 +282,7 @@ def test_kafka_deletes_unread_events(job, observer, kafka_admin, capsys):
     assert (code, "Kafka deleted 11 events or their stamps before stopped read them" in out) == (1, True)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("deleted", ["stamps", "stamps and cuts", "topic", "unstamped events"])
 def test_other_deletions_are_losses_too(job, observer, kafka_admin, deleted):
     payments = job.event_topics[1]
@@ -308,7 +308,8 @@ def test_other_deletions_are_losses_too(job, observer, kafka_admin, deleted):
     assert (status.job.lost_events or 0) == unstamped
 
 
-@pytest.mark.parametrize("timestamp_ms", [-1, pytest.param(4_000_000_000_000, marks=pytest.mark.slow)])
+@pytest.mark.long
+@pytest.mark.parametrize("timestamp_ms", [-1, 4_000_000_000_000])
 def test_ages_do_not_come_from_a_producers_timestamps(broker, new_topic, unique_name, timestamp_ms):
     topic = new_topic("orders", **{"message.timestamp.after.max.ms": str(2**63 - 1)})
     with (

@@ -274,7 +274,7 @@ def test_a_rejoin_warns_until_it_may_record_who_added_the_site(guarded_shop):
         assert values(take(second, 2)) == [1, 2]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_clock_that_is_a_year_ahead_pulls_the_other_site_along(shop):
     federation = to.Federation.load(shop.path)
     with closing(KafkaSiteClient(federation.site("us"))) as client:
@@ -321,8 +321,8 @@ def test_deleted_events_are_reported_after_the_earlier_events_of_other_sites(sho
     assert (values([before, after]), lost.site, lost.first_offset, lost.last_offset) == ([2, 4], "us", 0, 0)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("kind", [pytest.param("sqlite", marks=pytest.mark.long), "kafka"])
+@pytest.mark.long
+@pytest.mark.parametrize("kind", ["sqlite", "kafka"])
 def test_a_store_changes_between_a_domain_and_its_federation_only_by_the_advised_steps(shop, broker, tmp_path, kind):
     path, servers, domain, applied = tmp_path / "shop.db", broker.bootstrap_servers, shop.jobs["eu"].domain, []
     alone = {"topics": [shop.topics["eu"]], "domain": domain, "bootstrap_servers": servers}
@@ -362,7 +362,7 @@ def test_a_store_changes_between_a_domain_and_its_federation_only_by_the_advised
     assert sorted(applied) == [1, 2, 3, 4, 5]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("expired", ["events", "stamps"])
 def test_a_new_replica_gets_the_whole_history_or_refuses_or_warns(shop, kafka_admin, tmp_path, caplog, expired):
     with shop.subscriber("first", initial="complete", live=True) as first:

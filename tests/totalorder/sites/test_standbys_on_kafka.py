@@ -71,7 +71,7 @@ def test_catch_up_ends_after_the_writes_of_both_sites(shop, live):  # noqa: F811
         assert subscriber.caught_up
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_store_resumes_within_a_slice_while_that_job_is_down(shop, tmp_path, monkeypatch):  # noqa: F811
     path = tmp_path / "application.db"
     monkeypatch.setattr(KafkaSiteClient, "is_job_down", lambda _: True)  # no standby writes these slices

@@ -74,6 +74,7 @@ def test_a_correct_bank_passes_although_it_crashes_and_is_reordered():
     assert calls[5] != 1
 
 
+@pytest.mark.slow
 def test_keys_without_the_source_account_are_found():
     error = differences(keys=only_target)
     assert (error.seed, error.events) == (0, [PAYMENTS[1], PAYMENTS[3]])
@@ -82,6 +83,7 @@ def test_keys_without_the_source_account_are_found():
     assert "Make `keys` name every row" in error.remedy
 
 
+@pytest.mark.slow
 def test_a_random_number_is_found():
     error = differences(lambda event, connection: connection.execute(_ADD, ("x", random.random())), keys=rows)
     assert len(error.events) == 1
@@ -89,12 +91,14 @@ def test_a_random_number_is_found():
     assert "random numbers" in error.remedy
 
 
+@pytest.mark.slow
 def test_a_write_that_depends_on_the_process_is_found():
     error = differences(lambda event, connection: connection.execute(_ADD, ("x", event.tag is not None)))
     assert len(error.events) == 1
     assert "crashed before the commit" in error.what
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("park", "text"), [(False, "only in the second replica: the handler failed"), (True, "parked the events")]
 )
@@ -126,6 +130,7 @@ CLOCKS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("clock", CLOCKS.values(), ids=CLOCKS)
 def test_a_write_that_depends_on_the_clock_is_found(clock):
     originals = time.time, vars(datetime)["now"]
@@ -135,6 +140,7 @@ def test_a_write_that_depends_on_the_clock_is_found(clock):
     assert (time.time, vars(datetime)["now"]) == originals
 
 
+@pytest.mark.slow
 def test_a_limit_without_an_order_is_found():
     def handler(order):
         def handle(event, connection):
@@ -148,6 +154,7 @@ def test_a_limit_without_an_order_is_found():
     check(handler("ORDER BY name"), events=PAYMENTS[:2], seeds=range(4))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "columns",
     [
@@ -179,7 +186,11 @@ def test_a_generated_id_is_found_unless_the_database_is_sqlite(columns):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "value_of", [lambda event, _: hash(event.topic) % 1000, lambda *_: next(iter({"ann", "bob"}))], ids=["hash", "set"]
+    "value_of",
+    [
+        pytest.param(lambda event, _: hash(event.topic) % 1000, id="hash"),
+        pytest.param(lambda *_: next(iter({"ann", "bob"})), id="set", marks=pytest.mark.long),
+    ],
 )
 def test_a_write_that_depends_on_the_hash_seed_is_found(value_of):
     error = differences(writing(value_of), seeds=[0], hash_seeds=range(1, 5))
@@ -196,7 +207,7 @@ def test_a_correct_bank_passes_in_other_processes():
     check(keys=rows, seeds=[0], hash_seeds=range(1, 5))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_script_is_checked_in_other_processes_without_running_again(tmp_path):
     script = """
 import sqlite3

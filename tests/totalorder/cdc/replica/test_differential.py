@@ -31,9 +31,8 @@ def check(postgres, database, case, runs):
     return operator.stops
 
 
-@pytest.mark.parametrize(
-    ("seed", "count"), [(0, ENOUGH), *(pytest.param(seed, 5 * ENOUGH, marks=pytest.mark.long) for seed in range(2, 6))]
-)
+@pytest.mark.long
+@pytest.mark.parametrize(("seed", "count"), [(0, ENOUGH), *((seed, 5 * ENOUGH) for seed in range(2, 6))])
 def test_each_table_ends_equal_or_is_refused(broker, postgres, seed, count):
     cases, replica, failures = [*KNOWN, *generate(seed, count)], f"generated_replica_{seed}", []
     runs = run_twice(postgres, broker.bootstrap_servers, f"generated_{seed}", cases)
@@ -48,6 +47,7 @@ def test_each_table_ends_equal_or_is_refused(broker, postgres, seed, count):
         raise ExceptionGroup(f"{len(failures)} of {len(cases)} cases failed", failures)
 
 
+@pytest.mark.long
 def test_new_values_of_the_same_type_stop_a_stream_through_the_advised_trigger(broker, postgres):
     postgres.create("rewritten", f"CREATE TABLE t (id int PRIMARY KEY, v int); {REWRITE_TRIGGER}")
 

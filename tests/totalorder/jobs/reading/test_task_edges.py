@@ -336,6 +336,7 @@ def test_unreachable_broker_raises_and_reading_works_after_it_returns(
     assert rows_of(chunks(plan, own_reader)) == world.expected(plan)
 
 
+@pytest.mark.long
 def test_gaps_of_compaction(own_reader: RangeReader, own_broker: LocalBroker, unique_name: Any) -> None:
     topic = unique_name("compacted")
     configs = {"cleanup.policy": "compact", "segment.bytes": "1048576", "min.cleanable.dirty.ratio": "0.0"}

@@ -137,6 +137,7 @@ def command(name: str, new: Path, *flags: str, **environment: str) -> subprocess
     )
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("version", "told"), [("3.5.1", "is 3.5.1"), ("4.4.0", "is 4.4.0, and totalorder needs Spark 4.0 to 4.3")]
 )
@@ -156,6 +157,7 @@ def test_another_pyspark_on_the_path_is_named_before_anything_is_made(
     assert not (tmp_path / "new").exists()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", ["sequence", "lineage"])
 def test_spark_connect_is_refused_before_any_file_is_created(name, tmp_path):
     client = tmp_path / "pyspark"
@@ -170,6 +172,7 @@ def test_spark_connect_is_refused_before_any_file_is_created(name, tmp_path):
     assert not (tmp_path / "new").exists()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", ["sequence", "lineage"])
 def test_invalid_variable_is_reported_before_any_file_is_created(name: str, tmp_path: Path) -> None:
     master = ("--master", "spark://127.0.0.1:1")

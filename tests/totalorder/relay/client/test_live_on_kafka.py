@@ -108,6 +108,7 @@ def test_a_browser_reads_through_live_relays_while_one_is_killed_and_has_the_sta
     assert [relay.log.name for relay in relays.values() if "Traceback" in relay.log.read_text()] == []
 
 
+@pytest.mark.long
 def test_readers_and_relays_accept_each_others_live_positions(shop, stack, kafka_admin):
     def start(**settings):
         relay = RunningRelay(KafkaFeed(shop.domain, bootstrap_servers=shop.servers), topics=shop.topics, **settings)

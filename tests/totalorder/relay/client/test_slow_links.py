@@ -57,6 +57,7 @@ def test_every_kind_of_client_gets_an_event_that_takes_ten_seconds(order, start_
         assert [name for name, client in clients.items() if client.exception() or client.result() != values] == []
 
 
+@pytest.mark.long
 def test_a_client_that_reads_slowly_does_not_count_as_stalled(order, start_relay):
     order.add("orders", b"x" * 3_000_000)
     relay = start_relay(stall_timeout_s=2, heartbeat_s=0.2)
@@ -65,6 +66,7 @@ def test_a_client_that_reads_slowly_does_not_count_as_stalled(order, start_relay
         assert (relay.clients(), relay.counter("stalled_clients")) == (1, 0)
 
 
+@pytest.mark.long
 def test_a_published_event_may_take_longer_than_the_request_timeout(order, start_relay):
     relay = start_relay(request_timeout_s=2, publish=("orders",))
     with Link(relay.port, rate=100_000) as link, urlopen(f"{link.url}/v1/topics/orders", b"x" * 300_000):
