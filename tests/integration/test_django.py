@@ -44,6 +44,7 @@ def install(folder, names={}, **variables):  # noqa: B006
     return {"cwd": folder, "env": inherited | {"DJANGO_SETTINGS_MODULE": f"{APP.name}.settings", **variables}}
 
 
+@pytest.mark.slow
 def test_the_apps_own_tests_pass(tmp_path):
     done = subprocess.run([*DJANGO, "test", APP.name], capture_output=True, text=True, check=False, **install(tmp_path))
     assert done.returncode == 0, done.stderr

@@ -92,6 +92,7 @@ def test_request_refused_before_its_key_was_added_stays_refused(seed: int) -> No
     assert canonical(made.states) == canonical(lost.states)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("keys", [(OLD,), (NEW,), ()])
 @pytest.mark.parametrize("seed", range(10))
 def test_missing_former_key_never_gives_a_wrong_state(seed: int, keys: tuple[str, ...]) -> None:

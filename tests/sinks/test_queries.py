@@ -89,6 +89,7 @@ def test_comments_and_a_final_semicolon_are_accepted(run: Run, query: str) -> No
     assert run("sql", query, "--json").objects == [{"n": EVENTS}]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
 @pytest.mark.parametrize("line_end", ["\n", "\r\n", "\r"])
 def test_the_query_can_be_a_file_or_standard_input(run: Run, tmp_path: Path, encoding: str, line_end: str) -> None:

@@ -263,6 +263,7 @@ json_values = st.recursive(
 )
 
 
+@pytest.mark.slow
 @given(field=st.sampled_from(sorted(GOOD)), odd=json_values)
 def test_any_value_in_any_field_is_taken_whole_or_refused(field: str, odd: Any) -> None:
     try:

@@ -113,6 +113,7 @@ async def test_a_restart_flags_only_what_was_yielded_and_not_acknowledged(member
         assert [(event.value, event.tag) for event in await take(a, 2)] == [(b"1", "redelivered"), (b"2", None)]
 
 
+@pytest.mark.slow
 @in_loop
 async def test_events_that_all_journals_deleted_are_reported_as_missed(member):
     async with member("a", retention_s=1) as a:

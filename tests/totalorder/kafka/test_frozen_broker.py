@@ -68,6 +68,7 @@ def test_the_admin_client_stops_waiting_for_a_frozen_broker_that_has_left():
         assert admin.list_topics() == [TOPIC]
 
 
+@pytest.mark.slow
 def test_a_replaced_consumer_notices_that_the_new_leader_has_lost_its_last_record():
     with cluster(3) as brokers, closing(LibrdkafkaTransport(brokers.bootstrap_servers)) as transport:
         transport.read(Partition(TOPIC, 0, str(ID)), 0)

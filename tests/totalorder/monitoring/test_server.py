@@ -45,6 +45,7 @@ def test_health_readiness_and_metrics_endpoints_reflect_the_job():
     assert {name: found[f"totalorder_sequencer_{name}"] for name in expected} == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("state", "status"),
     [("starting", 503), ("waiting for a site", 503), ("standby", 200), ("waiting for a snapshot", 200), ("ok", 200)],

@@ -158,6 +158,7 @@ def counts(result):
 # --- to a point -------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @ALL
 @pytest.mark.parametrize(("target", "first"), [("earliest", 0), (1, 2), (5, 6), ("now", 10)])
 def test_the_service_continues_where_check_said(shop, target, first):

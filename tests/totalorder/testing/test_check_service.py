@@ -52,6 +52,7 @@ def shop(tmp_path):
     assert not (tmp_path / "real.db").exists()
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("error:check_handler")
 def test_a_pure_service_passes(shop):
     check_handler(shop(replica="a"), EVENTS, seeds=range(4), hash_seeds=[1])
@@ -73,6 +74,7 @@ def test_a_copy_crashes_and_ends_with_everything_once(shop):
     assert [item[0] for item in plain.state[:6]] == ["result"] * 3 + ["timer"] + ["output"] * 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("impure", "shown"),
     [
@@ -89,12 +91,14 @@ def test_an_impure_handler_is_reported(impure, shown, shop):
         check_handler(shop(impure, lambda name, state: None), EVENTS[:1], **QUICK)
 
 
+@pytest.mark.slow
 def test_the_timers_that_are_left_are_checked(shop):
     service = shop(timer=lambda name, state: state.publish("receipts", next(COUNTER)))
     with pytest.raises(ReplicasDiffer, match="after the timers"):
         check_handler(service, EVENTS[:1], **QUICK)
 
 
+@pytest.mark.slow
 def test_the_newest_rules_are_checked(shop):
     with pytest.raises(ReplicasDiffer):
         check_handler(shop(lambda _, state: state.rules == 2 and next(COUNTER), rules=2), EVENTS[:1], **QUICK)

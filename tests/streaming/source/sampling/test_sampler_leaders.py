@@ -221,6 +221,7 @@ def test_response_with_an_old_leader_epoch_is_ignored(brokers: FakeBrokers) -> N
         assert looker.failure is None
 
 
+@pytest.mark.slow
 def test_persistently_lower_end_offset_is_an_error(brokers: FakeBrokers) -> None:
     with looking(brokers) as (looker, looks):
         advance(brokers, 1, 2, 3, 4)
@@ -233,6 +234,7 @@ def test_persistently_lower_end_offset_is_an_error(brokers: FakeBrokers) -> None
         assert all(look.ends[2] in (-1, 0, 3) for look in looks)
 
 
+@pytest.mark.slow
 def test_a_log_that_is_truncated_and_refilled_between_samples_is_an_error(brokers: FakeBrokers) -> None:
     with looking(brokers) as (looker, looks):
         advance(brokers, 1, 2, 100, 4)

@@ -267,6 +267,7 @@ def test_a_broker_that_is_too_old_is_reported(reading):
         reading()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_tiered", [True, False])
 def test_partitions_share_a_response_unless_the_broker_serves_one_at_a_time(brokers, is_tiered):
     def limit(request, topics):

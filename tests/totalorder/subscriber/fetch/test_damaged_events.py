@@ -44,6 +44,7 @@ def lost(begin, end):
     return [(offset, offset) for offset in range(begin, end)]
 
 
+@pytest.mark.slow
 @BOTH_MODES
 @pytest.mark.parametrize("policy", ["delete", "compact"])
 @pytest.mark.parametrize("new", [2, 8])

@@ -99,6 +99,7 @@ SHOPS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", SHOPS)
 def test_a_time_divides_the_events_where_they_were_published(kind):
     shop = SHOPS[kind]()

@@ -142,6 +142,7 @@ def test_a_caught_rollback_of_a_trigger_stops_the_service_at_its_event(shop, bat
     shop.check_applied(BAD)
 
 
+@pytest.mark.slow
 @stores(*SQLITE, *POSTGRESQL, "mariadb")
 @sizes
 @pytest.mark.parametrize("how", ["driver", "statement"])

@@ -64,6 +64,7 @@ async def insert_after_ddl(connection):
     await execute(connection, "INSERT INTO effects VALUES (1)")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("recipe", [False, True], ids=["default", "recipe"])
 @pytest.mark.parametrize("write", [insert_in_savepoint, insert_with_cte, insert_after_ddl])
 @pytest.mark.parametrize("mode", MODES)
@@ -115,6 +116,7 @@ if hasattr(sqlite3.Connection, "autocommit"):  # since Python 3.12
     AUTOCOMMIT.append({"connect_args": {"autocommit": True}})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("settings", AUTOCOMMIT, ids=str)
 @pytest.mark.parametrize("mode", MODES)
 def test_autocommit_is_refused_before_the_handler_runs(shop, mode, settings):
