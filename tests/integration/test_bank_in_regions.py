@@ -18,7 +18,7 @@ def assert_each_limit_was_reached(figures):
 @pytest.mark.spark
 @pytest.mark.timeout(900)
 def test_two_regions_equal_a_replay_through_growth_a_cut_link_and_a_loss(tmp_path):
-    """In CI, the tutorial, test_service_in_regions.py and test_service_through_a_seal.py run regions."""
+    """In CI, test_service_in_regions.py, test_service_through_a_seal.py and export/test_regions.py run regions."""
     assert_each_limit_was_reached(run_two(tmp_path))
 
 

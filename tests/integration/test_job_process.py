@@ -71,7 +71,7 @@ def assert_driver_sampled_around_the_query(settings: Settings) -> None:
     assert runs[-1][0], "the shutdown"
 
 
-@pytest.mark.long  # In CI, test_end_to_end.py and test_spark_versions.py kill the job and replay a batch.
+@pytest.mark.long  # In CI, test_end_to_end.py kills the job and replays a batch.
 @pytest.mark.slow
 @pytest.mark.usefixtures("no_snapshots")
 def test_job_killed_between_sink_and_commit_replays_the_batch_and_stops_gracefully(

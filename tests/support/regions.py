@@ -49,7 +49,7 @@ def run_three(logs, responses=10):
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--sites", type=int, choices=(2, 3), default=3, help="2 runs the short form of CI")
+    parser.add_argument("--sites", type=int, choices=(2, 3), default=3, help="2 runs the short form")
     parser.add_argument("--responses", type=int, default=10, help="with 3 sites: of each client after each step")
     options = parser.parse_args()
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # The banks would outlive this process.
