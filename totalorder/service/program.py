@@ -2,14 +2,17 @@
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from functools import cached_property
 
 from sqlalchemy import Dialect
 
 from totalorder.errors import Error
 from totalorder.service.batches.prefetch import Prefetcher
 from totalorder.service.handlers import Handler
+from totalorder.service.log import LOG
 from totalorder.service.own_tables import OwnTables
 from totalorder.service.rows.models import Models
+from totalorder.service.rows.plans import Plans
 from totalorder.service.rows.queries import dialect_for_handlers
 from totalorder.service.settings import Settings
 from totalorder.service.worker.chore import NeedsRelease
@@ -26,6 +29,7 @@ class Program:
     Attributes:
         on_session: The handlers that need a Session.
         with_savepoints: Those of them that have had to undo a write.
+        doubted: See Prover.
     """
 
     settings: Settings
@@ -33,15 +37,32 @@ class Program:
     timers: Mapping[str, Handler]
     own: OwnTables
     models: Models
-    prefetcher: Prefetcher = field(default_factory=Prefetcher)
     on_session: set[Handler] = field(default_factory=set)
     with_savepoints: set[Handler] = field(default_factory=set)
+    doubted: set[str] = field(default_factory=set)
+    _slow: set[tuple[Handler, str]] = field(default_factory=set)
     _dialects: dict[bool, Dialect] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
         self.models.review()
         handlers = [own for each in (*self.handlers.values(), *self.timers.values()) for own in each.members]
         self.on_session.update(each for each in handlers if each.session_class or self.models.why_session)
+
+    @cached_property
+    def plans(self) -> Plans:
+        """The plans of the handlers' queries."""
+        return Plans(self.models)
+
+    @cached_property
+    def prefetcher(self) -> Prefetcher:
+        """What the worker has learned about the rows that events need."""
+        return Prefetcher()
+
+    def note_slow(self, handler: Handler, what: str) -> None:
+        """Tell a user once that a handler takes a slow way."""
+        if (handler, what) not in self._slow:
+            self._slow.add((handler, what))
+            LOG.info("the handler %s %s", handler.name, what)
 
     def dialect_of(self, connected: Dialect, *, is_old: bool) -> Dialect:
         """Return the dialect for the handlers' statements."""

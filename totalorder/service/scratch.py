@@ -19,6 +19,7 @@ from totalorder.service.own_tables import OwnTables
 from totalorder.service.rows.catalog import Constraints
 from totalorder.service.rows.defaults import CONSTANT_SQL
 from totalorder.service.rows.models import Model, Models
+from totalorder.service.rows.plans import Plans
 from totalorder.service.rows.queries import dialect_for_handlers
 from totalorder.service.rows.violations import could_commit, is_violation, refused
 from totalorder.service.rows.workspace import Workspace
@@ -161,7 +162,7 @@ class _ScratchRun(Run):
         models.workspace = Workspace(shared, {}, [counters])
         models.review()
         models.create_tables()
-        super().__init__(models.workspace, models, counters)
+        super().__init__(models.workspace, models, Plans(models), counters)
         self._connection = EventConnection(self, dialect_for_handlers(engine.dialect, models.tables))
 
     def event(self) -> Event:

@@ -6,15 +6,18 @@ from hashlib import blake2b
 from typing import Any, NoReturn, TypeVar
 from uuid import UUID
 
-from sqlalchemy import NestedTransaction, Select, func, select
+from sqlalchemy import Select, func, select
 from sqlalchemy.orm import Session
 
 from totalorder.errors import Error, EventRejected
 from totalorder.service.outbox import encode_output
 from totalorder.service.own_tables import LAST_ID, UUID_POOL
 from totalorder.service.requests import RANDOM_HEADER
+from totalorder.service.rows.loaded import Change, Rows
+from totalorder.service.rows.proofs import Violation
 from totalorder.service.rows.tables import Field, Stored, Table
-from totalorder.service.rows.workspace import Change, Rows
+from totalorder.service.rows.workspace import in_write_order
+from totalorder.service.rows.writer import Need
 from totalorder.service.run import Run
 from totalorder.service.timers import TimerId, timer_id
 from totalorder.service.values import check_own_reading, checked_json
@@ -43,7 +46,7 @@ class State:
     For a test of a handler, `totalorder.testing.make_state` creates one without a server.
     """
 
-    __slots__ = ("_by_class", "_effects", "_open", "_replaced", "_run", "_savepoint", "_workspace", "_written")
+    __slots__ = ("_by_class", "_effects", "_open", "_replaced", "_run", "_workspace", "_written")
 
     def __init__(self, run: Run) -> None:
         self._run = run
@@ -51,10 +54,8 @@ class State:
         self._by_class = run.workspace.by_class
         self._open: dict[tuple[Rows, Any], list[Any]] = {}
         """For each key that the handler has a plain row of: that row, or None after `delete`, and the stored one."""
-        self._savepoint: NestedTransaction | None = None
-        """Set if a query has needed this event's own changes to be written."""
         self._written: dict[tuple[Rows, Any], Change] = {}
-        """The changes that are written, each from the row before the event."""
+        """The changes that a query has had to see, each from the row before the event."""
         self._replaced: set[tuple[Table, Any]] = set()
         """The keys whose new row replaces a deleted one. That is written as an UPDATE, but without `onupdate`."""
         self._effects: list[Effect] = []
@@ -125,7 +126,7 @@ class State:
             return opened[0]  # type: ignore[no-any-return]
 
         if (stored := rows.known.get(key, _UNKNOWN)) is _UNKNOWN:
-            stored = self._load(rows, key)
+            stored = self._run.stored(table, key)
         if stored is None:
             return None
 
@@ -157,9 +158,7 @@ class State:
             if opened[0] is None or opened[0] is row:
                 opened[0] = row
                 return row
-        elif (stored := rows.known.get(key, _UNKNOWN)) is None or (
-            stored is _UNKNOWN and self._load(rows, key, is_new=True) is None
-        ):
+        elif (stored := rows.known.get(key, _UNKNOWN)) is None or (stored is _UNKNOWN and self._is_free(rows, key)):
             self._open[rows, key] = [row, None]
             return row
         raise duplicate(table)
@@ -175,7 +174,7 @@ class State:
         opened[0] = None
 
     def query(self, statement: Select[Any]) -> list[Any]:
-        """Run a SELECT, which sees this event's changes so far. It costs a round trip, so prefer `get`.
+        """Run a SELECT, which sees this event's changes so far.
 
         The primary key, or else the selected columns, are added to its ORDER BY. So the order is always the same.
 
@@ -185,16 +184,25 @@ class State:
         Returns:
             The rows if it selects one model, and otherwise a tuple for each record.
         """
+        check_select(statement)
+        run = self._run
+        if not run.is_dry:
+            self._stage_for_query()
+        if (planned := run.plan_of(statement)) is None or (found := run.answer(*planned, {})) is None:
+            return self._send(statement)
+
+        table = planned[0].table
+        return found if planned[0].model is None else [self.get(table.model, table.key_of(row)) for row in found]
+
+    def _send(self, statement: Select[Any]) -> list[Any]:
         if self._run.is_dry:
             self._run.interrupt()
-        check_select(statement)
         described = statement.column_descriptions
         models = [each["expr"] for each in described if each["expr"] is each.get("entity")]
         if models and (len(described) > 1 or not isinstance(models[0], type) or statement._with_options):
             self._run.need_session("it selects an alias or a model beside something else, or has options")
         rows = (self._by_class.get(models[0]) or self._leave(models[0])) if models else None
 
-        self._write_for_query()
         if rows is None:
             return list(map(tuple, self._run.connection().execute(statement)))
         whole_rows = statement.with_only_columns(*rows.table.sql.columns, maintain_column_froms=True)
@@ -331,32 +339,33 @@ class State:
             elif values[field.name] is None and (make := table.defaults.get(field.name)) is not None:
                 values[field.name] = make(self)
 
-    def _stored(self, table: Table, key: Any) -> Stored | None:
-        rows = self._workspace.by_table[table]
-        return rows.known[key] if key in rows.known else self._load(rows, key)
-
-    def _load(self, rows: Rows, key: Any, *, is_new: bool = False) -> Stored | None:
-        """Return a row that is not known yet. A dry run ends instead, unless it has added that row."""
-        self._run.misses.append((rows, key))
+    def _is_free(self, rows: Rows, key: Any) -> bool:
+        """Judge the key of a new row that is not known. A dry run goes on, and notes it if it will be loaded."""
         if not self._run.is_dry:
-            self._run.guarded(lambda: self._workspace.load(rows, [key]))
-            return rows.known[key]
-        if not is_new:
-            self._run.interrupt()
-        return None
+            return self._workspace.prover.assume_new(rows, key) or self._run.stored(rows.table, key) is None
+        if not self._workspace.prover.may_assume_new(rows):
+            self._workspace.misses.append((rows, key))
+        return True
 
-    def _write_for_query(self) -> None:
+    def _stage(self, changes: list[Change]) -> None:
+        try:
+            self._workspace.stage(in_write_order(changes))
+        except Violation as violation:
+            self._run.refuse(violation)
+        except Exception as error:
+            self._run.interrupt(error)
+
+    def _stage_for_query(self) -> None:
+        """The changes so far are checked now, as a flush would have them checked."""
         changes = [change for change in self._changes() if change[0].table is not self._run.counter_table]
-        if any(rows.constraints.has_effects for rows, *_ in changes):
-            self._run.need_session("it queries after a change that a trigger or a cascade may follow")
-
-        def write() -> None:
-            self._savepoint = self._savepoint or self._workspace.savepoint()
-            self._workspace.apply(changes)
-            self._workspace.flush_models()
-
         if changes:
-            self._run.guarded(write)
+            self._workspace.must_stage = True
+            self._stage(changes)
+        if self._workspace.need > Need.PARENTS_FIRST:
+            if any(rows.constraints.reaches_others(after) for rows, _, _, after in self._workspace.staged):
+                self._run.need_session("it queries after a change that a trigger or a cascade may follow")
+            self._run.guarded(self._workspace.send_staged)
+
         self._replaced.clear()
         for rows, key, before, after in changes:
             self._note_written(rows, key, before, after)
@@ -386,6 +395,13 @@ class State:
                 changes.append((rows, key, before, after))
         return changes
 
+    def _finish(self) -> list[Change]:
+        """Return the last changes of a handler that has returned, once they are checked."""
+        changes = self._changes()
+        if self._workspace.must_stage:
+            self._stage(changes)
+        return changes
+
     def _note_written(self, rows: Rows, key: Any, before: Stored | None, after: Stored | None) -> None:
         earlier = self._written.get((rows, key))
         self._written[rows, key] = rows, key, before if earlier is None else earlier[2], after
@@ -398,17 +414,8 @@ class State:
 
     def _end(self, changes: list[Change] | None) -> None:
         """Keep the event's changes, or drop them all if there are none to keep. Then the next event may start."""
-        savepoint = self._savepoint
-        if savepoint is not None:
-            self._savepoint = None
-            self._written.clear()
-            if changes is None:
-                self._workspace.undo(savepoint)
-            else:
-                savepoint.commit()
-        if changes:
-            self._workspace.apply(changes)
-
+        self._workspace.end_event(changes)
+        self._written.clear()
         for row, _ in self._open.values():
             if row is not None:
                 row.__dict__.clear()

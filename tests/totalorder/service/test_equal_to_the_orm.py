@@ -16,7 +16,7 @@ from sqlalchemy.orm import Session
 import totalorder as to
 from totalorder.service import kept
 from totalorder.service.batches import batch
-from totalorder.service.rows import workspace
+from totalorder.service.rows import writer
 from totalorder.testing import MemoryDomain, make_state
 
 KINDS = (*ALL, "postgresql+psycopg2")
@@ -27,7 +27,7 @@ def early_writes(monkeypatch):
     """Let small batches write early."""
     monkeypatch.setattr(batch, "_CLOCK_EVERY", 1)
     monkeypatch.setattr(batch, "_WRITE_EVERY", 5)
-    monkeypatch.setattr(workspace, "_MIN_EARLY_ROWS", 1)
+    monkeypatch.setattr(writer, "_MIN_EARLY_ROWS", 1)
 
 
 def run_with_crashes(program, domain, url, options):

@@ -21,7 +21,7 @@ from waiting import BOUND_S, async_wait_until, wait_until
 import totalorder as to
 from totalorder.sequencer.wire.receipts_decoder import decode_receipts
 from totalorder.service.batches import batch
-from totalorder.service.rows import workspace
+from totalorder.service.rows import writer
 from totalorder.service.worker import applier, supervisor
 from totalorder.testing import MemoryDomain
 
@@ -92,7 +92,7 @@ def test_a_value_that_a_newer_version_has_written_holds_the_replica(domain, url,
 @on("postgresql")
 def test_a_failure_of_an_early_write_loses_no_row(domain, url, monkeypatch):
     monkeypatch.setattr(batch, "_WRITE_EVERY", 32)
-    monkeypatch.setattr(workspace, "_MIN_EARLY_ROWS", 1)
+    monkeypatch.setattr(writer, "_MIN_EARLY_ROWS", 1)
     failed = []
 
     def fail_once(*_):

@@ -16,7 +16,7 @@ from services.running import Account, deposit, model_with, outcomes, running, se
 from waiting import wait_until
 
 from totalorder.service.batches import batch, messages
-from totalorder.service.rows import statements, workspace
+from totalorder.service.rows import loaded, statements, workspace
 
 OWN = "ledger.own"
 
@@ -87,7 +87,7 @@ def test_a_batch_shrinks_after_a_statement_timeout(kind, domain, url, caplog, mo
 @on(*ALL)
 @pytest.mark.parametrize("kind", ["events", "timers"])
 def test_a_batch_holds_few_large_rows(kind, domain, url, monkeypatch):
-    monkeypatch.setattr(workspace, "MAX_BYTES", 50_000)
+    monkeypatch.setattr(loaded, "MAX_BYTES", 50_000)
     thing = model_with(text=sa.Column(sa.Text), seen=sa.Column(sa.Integer))
 
     def fill(count: int, state):
@@ -103,14 +103,15 @@ def test_a_batch_holds_few_large_rows(kind, domain, url, monkeypatch):
         service = service_of(domain, url, visit, own_topic=OWN, models=[thing])
         for key in range(300):
             domain.publish("events", {"id": key})
-    held, remember = [], workspace.Workspace._remember
+    held, remember = [], loaded.Loader.remember
 
     def counting(self, rows, found):
         keys = remember(self, rows, found)
-        held.append(sum(map(bool, self.by_name["things"].known.values())))
+        if rows.table.name == "things":
+            held.append(sum(map(bool, rows.known.values())))
         return keys
 
-    monkeypatch.setattr(workspace.Workspace, "_remember", counting)
+    monkeypatch.setattr(loaded.Loader, "remember", counting)
     domain.run_until_idle(service.run)
     assert sql(url, "SELECT id + 1 - seen FROM things GROUP BY 1") == [(0,)]
     assert max(held) <= 85, "50 fit, and a step may exceed that"

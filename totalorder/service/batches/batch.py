@@ -158,7 +158,7 @@ class Batch(ABC):
     def _call_handlers(self, payloads: list[Any]) -> int:
         calls, workspace = self.calls, self._workspace
         handlers, topics = self._payloads.handlers, self._payloads.topics
-        requests, verdicts, misses = self._requests, self._verdicts, calls.misses
+        requests, verdicts, misses = self._requests, self._verdicts, workspace.misses
         call: Call = self._call_traced if _is_tracing() else calls.call
         deadline = time.monotonic() + MAX_S
 

@@ -18,14 +18,14 @@ from totalorder.service.digests import mix, of_changes, of_result, of_value
 from totalorder.service.handlers import LAZY_RESULTS, Handler, encode_result, rejection_of
 from totalorder.service.history.records import Topics
 from totalorder.service.history.sums import Keys
-from totalorder.service.log import LOG
 from totalorder.service.outbox import Outbox
 from totalorder.service.own_tables import RULES, Counters
 from totalorder.service.program import Program
 from totalorder.service.rows.columns import WrongType
+from totalorder.service.rows.loaded import Change
 from totalorder.service.rows.plain import construct_plain
 from totalorder.service.rows.violations import could_commit, is_violation, refused
-from totalorder.service.rows.workspace import Change, Workspace
+from totalorder.service.rows.workspace import Workspace
 from totalorder.service.run import Interrupt, Run
 from totalorder.service.sessions.connection import EventConnection
 from totalorder.service.sessions.state import SessionState
@@ -91,7 +91,7 @@ class Calls(Run):
     def __init__(
         self, program: Program, workspace: Workspace, events: EventBatch[Event], payloads: Payloads, facts: Facts
     ) -> None:
-        super().__init__(workspace, program.models, program.own.counters, facts.first_id)
+        super().__init__(workspace, program.models, program.plans, program.own.counters, facts.first_id)
         self._program = program
         self._events = events
         self._payloads = payloads
@@ -156,7 +156,7 @@ class Calls(Run):
                 outcome = encode_result(result)
             if self._has_digests:
                 digest = of_result(result)
-            changes = state._changes()
+            changes = state._finish()
         except Interrupt:
             pass
         except Exception as error:
@@ -164,6 +164,8 @@ class Calls(Run):
 
         if self.failure is not None:
             raise self.failure
+        if self.refusal is not None:
+            outcome, changes = self.refusal, None
         if changes is not None:
             if self._has_digests:
                 self.digests[self.index] += digest + of_changes(state._net(changes) if state._written else changes)
@@ -173,6 +175,11 @@ class Calls(Run):
             state._end(changes)
         else:
             self._end_session(changes)
+
+        self.refusal = None
+        if self.workspace.why_slow:
+            self._program.note_slow(handler, self.workspace.why_slow)
+            self.workspace.why_slow = ""
         return outcome
 
     def _session_state(self, handler: Handler) -> State:
@@ -190,11 +197,15 @@ class Calls(Run):
             raise self.failure
 
     def _rejection_for(self, handler: Handler, error: Exception, *, has_caller: bool) -> EventRejected | None:
+        if self.refusal is not None:
+            return None
         if isinstance(error, WrongType) and self.is_old():
             return error.rejection
         if isinstance(error, handler.rejects):
             return rejection_of(error)
         if is_violation(error) and self._connection is not None:
+            if error is self._connection.proved:
+                return refused(error)
             self.failure = self.failure or error
         if self.failure is None:
             is_alone = has_caller and not isinstance(error, MemoryError)
@@ -241,12 +252,11 @@ class Calls(Run):
             return outcome
 
         self._end_failed_session()
-        if self._plain._savepoint is not None:
-            self._plain._savepoint.rollback()
         workspace.undo(savepoint, with_own=True)
         self._plain = self._state = State(self)
         self._connection = None
         self.failure = None
+        self.refusal = None
         self.digests[self.index] = digest
         return rejection
 
@@ -257,16 +267,18 @@ class Calls(Run):
         found: object = None
         try:
             handler.call(payload, state)
-            state._changes()
+            state._finish()
         except (Exception, Interrupt) as error:
             found = error
 
         if self.failure is not None:
             raise self.failure
+        found = self.refusal or found
         if state is self._plain:
             state._end(None)
         else:
             self._end_session(None)
+        self.refusal = None
         return found
 
     def call_dry(self, index: int) -> bool:
@@ -277,20 +289,21 @@ class Calls(Run):
 
         real_index, self.index = self.index, index
         self.is_dry = True
-        missed = len(self.misses)
+        missed = len(self.workspace.misses)
         try:
             if not isinstance(payload := self._payloads.parse(index), EventRejected):
                 own = handler.by_type[type(payload)] if handler.by_type else handler
                 if own not in self._on_session:
                     own.call(payload, self._plain)
         except Interrupt:
-            return len(self.misses) > missed
+            return len(self.workspace.misses) > missed
         except Exception:  # noqa: S110 - the real run decides
             pass
         finally:
             self._plain._end(None)
             self.index = real_index
             self.is_dry = False
+            self.workspace.why_slow = ""
         return False
 
     # --- Run ----------------------------------------------------------------------------------------------------------
@@ -334,12 +347,13 @@ class Calls(Run):
         if self.is_dry:
             self.interrupt()
         assert self._handler is not None, "it is running"
-        LOG.info("the handler %s runs on a Session, because %s", self._handler.name, why)
+        self._program.note_slow(self._handler, f"runs on a Session, because {why}")
         self._on_session.add(self._handler)
         self.interrupt(StartAgain())
 
     def need_savepoints(self) -> None:
         """See Run."""
         assert self._handler is not None, "it is running"
+        self._program.note_slow(self._handler, "takes savepoints, because it has undone a write")
         self._program.with_savepoints.add(self._handler)
         self.failure = StartAgain()

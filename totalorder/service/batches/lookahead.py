@@ -1,26 +1,35 @@
 """`Lookahead`: loads the rows of later events together. It affects only speed.
 
-A row that a handler needs and that is not loaded is a *miss*, which costs a query. If misses are frequent and teach
-`prefetch` nothing, *dry runs* of the remaining events find their rows. A dry run gets its own payload, ends at the
-first unknown row, and leaves nothing behind.
+A row or a group that a handler needs and that is not loaded is a *miss*, which costs a query. Once misses have cost as
+much as a remedy would, the first of these that applies is tried:
+
+1. The key is a field of the payload, so `prefetch` finds those of the other events.
+2. The key is in a loaded row with a foreign key, so the other loaded rows have the keys of their relatives.
+3. *Dry runs* of the remaining events find their rows. A dry run gets its own payload, ends at the first unknown row,
+   and leaves nothing behind.
 """
 
 import time
-from collections import defaultdict
-from collections.abc import Sequence
+from collections import Counter, defaultdict
+from collections.abc import Iterator, Sequence
 from itertools import compress
 from typing import Any
 
 from totalorder.service.batches.calls import MAX_S, Calls
 from totalorder.service.batches.payloads import Payloads
-from totalorder.service.batches.prefetch import Prefetcher
-from totalorder.service.rows.workspace import Rows
+from totalorder.service.batches.prefetch import Prefetcher, key_fields_of
+from totalorder.service.rows.loaded import Lookup, Rows
+from totalorder.service.rows.tables import Field
 
 _MAX_ROUNDS = 8
 """Rounds of dry runs in one batch."""
+_MAX_LOADS = 3
+"""How often one batch tries each of the other remedies for the same columns."""
 _MIN_DRY_EVENTS = 2
-_DRY_RUNS_PER_QUERY = 30
-"""They cost about the same."""
+_PER_QUERY = 30
+"""A query costs about as much as this many dry runs, or further keys in a load."""
+_SAMPLE = 64
+"""Dry runs end if this many have found too little."""
 
 
 class Lookahead:
@@ -29,55 +38,103 @@ class Lookahead:
     def __init__(self, prefetcher: Prefetcher, calls: Calls, payloads: Payloads) -> None:
         self._prefetcher = prefetcher
         self._calls = calls
+        self._workspace = calls.workspace
         self._payloads = payloads
         self._rounds = 0
         self._queries = 0
         self._queries_from = 0
-        """The number of misses since the last round, and the event of that round."""
+        """The number of misses without a remedy since the last round, and the event of that round."""
+        self._missed: Counter[tuple[Field, ...]] = Counter()
+        self._loads: Counter[tuple[str, tuple[Field, ...]]] = Counter()
 
     def load_guesses(self, parsed: Sequence[Any]) -> None:
         """Load the rows whose keys are in these payloads."""
-        topics = self._payloads.topics
-        by_topic = {topic: list(compress(parsed, map(topic.__eq__, topics))) for topic in set(topics)}
-        self._prefetcher.load(self._calls.workspace, by_topic)
+        self._prefetcher.load(self._workspace, self._by_topic(parsed, 0))
+
+    def _by_topic(self, parsed: Sequence[Any], start: int) -> dict[str, list[Any]]:
+        topics = self._payloads.topics[start : len(parsed)]
+        return {topic: list(compress(parsed[start:], map(topic.__eq__, topics))) for topic in set(topics)}
 
     def after_misses(self, parsed: Sequence[Any]) -> None:
         """Load what the remaining events need, if that is cheaper than their misses would be."""
-        index, misses = self._calls.index, self._calls.misses
-        topic = self._payloads.topics[index]
-        has_learned = [self._prefetcher.learn(topic, parsed[index], rows.table, key) for rows, key in misses]
-        self._queries += len(misses)
-        misses.clear()
+        index, misses = self._calls.index, self._workspace.misses.copy()
+        self._workspace.misses.clear()
+        for lookup, key in misses:
+            self._missed[key_fields_of(lookup)] += 1
+            if not self._load_guessed(lookup, key, parsed) and not self._load_relatives(lookup, key):
+                self._queries += 1
 
-        if any(has_learned):
-            self.load_guesses(parsed)
-        elif self._queries * _DRY_RUNS_PER_QUERY > index - self._queries_from:
+        if self._queries > 1 and self._queries * _PER_QUERY > index - self._queries_from:
             self._find_rows(range(index + 1, len(parsed)))
+            self._queries = 0
+            self._queries_from = index
+
+    def _load_guessed(self, lookup: Lookup, key: Any, parsed: Sequence[Any]) -> bool:
+        """Return whether the payload has the key. Only primary keys are loaded before their first miss."""
+        index, fields = self._calls.index, key_fields_of(lookup)
+        topic = self._payloads.topics[index]
+        is_new = self._prefetcher.learn(topic, parsed[index], lookup, key)
+        if key not in self._prefetcher.keys_for(lookup, {topic: [parsed[index]]}):
+            return False
+
+        if isinstance(lookup, Rows):
+            is_due = is_new
         else:
-            return
-        self._queries = 0
-        self._queries_from = index
+            is_due = self._missed[fields] * _PER_QUERY > index and self._may_load("guessed", fields)
+        if is_due:
+            self._workspace.preload(lookup, self._prefetcher.keys_for(lookup, self._by_topic(parsed, index + 1)))
+        return True
+
+    def _may_load(self, remedy: str, fields: tuple[Field, ...]) -> bool:
+        self._loads[remedy, fields] += 1
+        return self._loads[remedy, fields] <= _MAX_LOADS
+
+    def _load_relatives(self, lookup: Lookup, key: Any) -> bool:
+        """Return whether it has loaded the relatives of the rows of a table, one of which has led to this key."""
+        fields = key_fields_of(lookup)
+        for rows, field in self._relatives(lookup, fields[0]) if len(fields) == 1 else ():
+            if self._missed[fields] * _PER_QUERY < len(rows.known) or self._loads["relatives", fields] >= _MAX_LOADS:
+                continue
+            keys = {row[field.name]: None for row in rows.known.values() if row is not None}
+            if key in keys and len(keys) > 1 and self._may_load("relatives", fields):
+                self._workspace.preload(lookup, [each for each in keys if type(each) is type(key)])
+                return True
+        return False
+
+    def _relatives(self, lookup: Lookup, own: Field) -> Iterator[tuple[Rows, Field]]:
+        """Yield the columns that refer to a primary key, or the one that a group's column refers to."""
+        for rows in self._workspace.by_name.values():
+            for field in rows.table.fields if rows.known else ():
+                child, parent = (field, own) if isinstance(lookup, Rows) else (own, field)
+                if child.column.references(parent.column):
+                    yield rows, field
+
+    # --- dry runs -----------------------------------------------------------------------------------------------------
 
     def _find_rows(self, remaining: Sequence[int]) -> None:
+        misses = self._workspace.misses
         while len(remaining) >= _MIN_DRY_EVENTS and self._rounds < _MAX_ROUNDS:
             self._rounds += 1
             remaining = self._run_dry(remaining)
 
-            keys: defaultdict[Rows, list[Any]] = defaultdict(list)
-            for rows, key in self._calls.misses:
-                keys[rows].append(key)
-            for rows, own in keys.items():
-                self._calls.workspace.preload(rows, own)
-            self._calls.misses.clear()
+            keys: defaultdict[Lookup, list[Any]] = defaultdict(list)
+            for lookup, key in misses:
+                keys[lookup].append(key)
+            for lookup, own in keys.items():
+                self._workspace.preload(lookup, own)
+            misses.clear()
 
     def _run_dry(self, indexes: Sequence[int]) -> list[int]:
         """Return the events that have ended at an unknown row."""
         unfinished = []
         self._calls.dry_counts.clear()
         deadline = time.monotonic() + MAX_S
-        for index in indexes:
+        for count, index in enumerate(indexes, 1):
             if self._calls.call_dry(index):
                 unfinished.append(index)
+            if count % _SAMPLE == 0 and len(self._workspace.misses) * _PER_QUERY < count:
+                self._rounds = _MAX_ROUNDS
+                break
             if time.monotonic() > deadline:
                 break
         return unfinished

@@ -115,7 +115,7 @@ class MessageBatch(Batch):
             self.calls.retried = tuple.__new__(type(event), (topic, *event[1:5], key, value, headers, *event[8:]))
             outcome = self._call_again(self.calls.retried, event_id)
             self.calls.retried = None
-            self.calls.misses.clear()
+            self._workspace.misses.clear()
 
         if isinstance(outcome, EventRejected):
             self.rejections[self.calls.index] = outcome
@@ -197,11 +197,9 @@ class MessageBatch(Batch):
                 self._reject_timer(timer, outcome)
 
             learn = self._program.prefetcher.learn
-            has_learned = [
-                learn(f":{name}", _as_fields(key), rows.table, row_key) for rows, row_key in self.calls.misses
-            ]
-            self.calls.misses.clear()
-            if self._workspace.is_full or time.monotonic() > deadline:
+            has_learned = [learn(f":{name}", _as_fields(key), *miss) for miss in self._workspace.misses]
+            self._workspace.misses.clear()
+            if self._workspace.loader.is_full or time.monotonic() > deadline:
                 return count
             if any(has_learned):
                 self._load_timers(due)

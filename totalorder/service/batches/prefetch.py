@@ -5,55 +5,77 @@ load that field's values at once, and then need no dry runs.
 """
 
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import suppress
-from operator import attrgetter, itemgetter
-from typing import Any
+from collections.abc import Mapping, Sequence
+from operator import attrgetter, call, itemgetter
+from typing import Any, NamedTuple
 
-from totalorder.errors import Error
-from totalorder.service.rows.tables import Table
+from totalorder.service.rows.columns import Unfit
+from totalorder.service.rows.loaded import Lookup, Rows
+from totalorder.service.rows.tables import Field, Table
 from totalorder.service.rows.workspace import Workspace
 
-_MAX_GUESSES = 8
+_MAX_GUESSES = 16
 """For one topic. It bounds the rows that a field which matched by chance can make a batch load."""
 _MAX_FIELDS = 100
-Guess = tuple[Table, tuple[str, ...]]
-"""A table, and the payload's field for each column of its key."""
+
+
+class _Guess(NamedTuple):
+    """The payload's field for each column of a key, or of a group's value."""
+
+    table: Table
+    fields: tuple[Field, ...]
+    names: tuple[str, ...]
 
 
 class Prefetcher:
     """It lasts as long as the worker."""
 
     def __init__(self) -> None:
-        self._guesses: defaultdict[str, list[Guess]] = defaultdict(list)
+        self._guesses: defaultdict[str, list[_Guess]] = defaultdict(list)
 
-    def learn(self, topic: str, payload: object, table: Table, key: Any) -> bool:
-        """Note that the handler of this payload needed a key. Returns whether that has given a new guess."""
-        guesses, fields = self._guesses[topic], _fields_of(payload)
-        if len(guesses) >= _MAX_GUESSES or len(fields) > _MAX_FIELDS:
+    def learn(self, topic: str, payload: object, lookup: Lookup, key: Any) -> bool:
+        """Note that the handler of this payload needed a key or a group. Returns whether that has given a new guess."""
+        guesses, values, fields = self._guesses[topic], _fields_of(payload), key_fields_of(lookup)
+        if len(guesses) >= _MAX_GUESSES or len(values) > _MAX_FIELDS:
             return False
 
-        parts = (key,) if table.key_name else key
+        parts = (key,) if len(fields) == 1 else key
         matches = [
-            [name for name, value in fields.items() if type(value) is type(part) and value == part] for part in parts
+            [name for name, value in values.items() if type(value) is type(part) and value == part] for part in parts
         ]
         if any(len(names) != 1 for names in matches):
             return False
 
-        guess = table, tuple(names[0] for names in matches)
+        guess = _Guess(lookup.table, fields, tuple(names[0] for names in matches))
         if is_new := guess not in guesses:
             guesses.append(guess)
         return is_new
 
     def load(self, workspace: Workspace, payloads: Mapping[str, Sequence[object]]) -> None:
-        """Load the rows that the payloads of each topic probably need."""
-        keys: defaultdict[Table, list[Any]] = defaultdict(list)
-        for topic, own in payloads.items():
-            for table, names in self._guesses[topic] if own else ():
-                keys[table] += _keys(table, names, own)
+        """Load the rows whose primary keys the payloads of each topic probably need."""
+        tables = {guess.table for topic in payloads for guess in self._guesses[topic]}
+        for rows in workspace.by_name.values():
+            if rows.table in tables:
+                workspace.preload(rows, self.keys_for(rows, payloads))
 
-        for table, wanted in keys.items():
-            workspace.preload(workspace.by_table[table], wanted)
+    def keys_for(self, lookup: Lookup, payloads: Mapping[str, Sequence[object]]) -> list[Any]:
+        """Return the keys or the values of groups that the payloads of each topic probably need."""
+        keys: list[Any] = []
+        for topic, own in payloads.items():
+            for table, fields, names in self._guesses[topic] if own else ():
+                if table is lookup.table and fields == key_fields_of(lookup):
+                    columns = [_column(own, name) for name in names]
+                    keys += (
+                        _keys(table, columns[0])
+                        if isinstance(lookup, Rows) and table.key_type
+                        else _converted(fields, columns)
+                    )
+        return keys
+
+
+def key_fields_of(lookup: Lookup) -> tuple[Field, ...]:
+    """Return the columns by which rows or groups are loaded."""
+    return lookup.table.key_fields if isinstance(lookup, Rows) else lookup.grouping.fields
 
 
 def _fields_of(payload: object) -> Mapping[str, Any]:
@@ -77,16 +99,20 @@ def _field(payload: object, name: Any) -> Any:
     return getattr(payload, name, None) if isinstance(name, str) else None
 
 
-def _keys(table: Table, names: Sequence[str], payloads: Sequence[object]) -> list[Any]:
-    columns = [_column(payloads, name) for name in names]
-    if (key_type := table.key_type) is not None:
-        keys = columns[0]
-        return keys if set(map(type, keys)) == {key_type} else [key for key in keys if type(key) is key_type]
-    return list(_converted(table, columns[0] if table.key_name else list(zip(*columns, strict=True))))
+def _keys(table: Table, keys: list[Any]) -> list[Any]:
+    """The loader checks such keys together."""
+    key_type = table.key_type
+    return keys if set(map(type, keys)) == {key_type} else [key for key in keys if type(key) is key_type]
 
 
-def _converted(table: Table, given: Sequence[object]) -> Iterator[Any]:
-    for each in given:
-        with suppress(Error):
-            if (key := table.key_from(each)) is not None:
-                yield key
+def _converted(fields: Sequence[Field], columns: Sequence[Sequence[object]]) -> list[Any]:
+    stores = [field.codec.store for field in fields]
+    keys = []
+    for parts in zip(*columns, strict=True):
+        try:
+            key = tuple(map(call, stores, parts))
+        except Unfit:
+            continue
+        if None not in key:
+            keys.append(key[0] if len(key) == 1 else key)
+    return keys

@@ -3,7 +3,7 @@
 import re
 import warnings
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from sqlalchemy import Connection, Inspector, inspect, text, types
@@ -13,7 +13,8 @@ from totalorder.errors import Error, SettingsError
 from totalorder.service.rows.columns import OPAQUE, codec_of
 from totalorder.service.rows.declarations import first_missing
 from totalorder.service.rows.defaults import CONSTANT_SQL
-from totalorder.service.rows.tables import Field, Table, refusal, refuse_all
+from totalorder.service.rows.provable import Provable, read_provable
+from totalorder.service.rows.tables import Field, Stored, Table, refusal, refuse_all
 
 _SQLITE_DIGITS = 15
 _EXACT_COLLATION = "utf8mb4_nopad_bin"
@@ -22,12 +23,14 @@ _MIGRATE = "Apply the migration. This replica waits until then"
 _POSTGRESQL_FACTS = """
 SELECT
     EXISTS (SELECT FROM pg_trigger WHERE tgrelid = c.oid AND NOT tgisinternal) OR c.relhasrules
-        OR EXISTS (SELECT FROM pg_constraint WHERE confrelid = c.oid AND concat(confdeltype, confupdtype) ~ '[cnd]')
+        OR EXISTS (SELECT FROM pg_constraint WHERE confrelid = c.oid AND confupdtype IN ('c', 'n', 'd')
+            AND NOT EXISTS (SELECT FROM pg_index WHERE indexrelid = conindid AND indisprimary))
         OR EXISTS (SELECT FROM pg_attribute WHERE attrelid = c.oid AND NOT attisdropped
             AND atttypid IN ('timestamp'::regtype, 'timestamptz'::regtype) AND atttypmod BETWEEN 0 AND 5),
     EXISTS (SELECT FROM pg_trigger WHERE tgrelid = c.oid AND tginitdeferred),
     EXISTS (SELECT FROM pg_constraint WHERE conrelid = c.oid AND contype = 'x') OR c.relrowsecurity OR c.relkind <> 'r',
-    EXISTS (SELECT FROM pg_constraint WHERE confrelid = c.oid)
+    EXISTS (SELECT FROM pg_constraint WHERE confrelid = c.oid),
+    EXISTS (SELECT FROM pg_constraint WHERE confrelid = c.oid AND confdeltype IN ('c', 'n', 'd'))
 FROM pg_class c WHERE c.oid = to_regclass(:qualified)
 """
 _SQLITE_REFERENCES = """
@@ -43,7 +46,8 @@ SELECT
         OR EXISTS (SELECT 1 {_SQLITE_REFERENCES} AND m.sql LIKE '%DEFERRED%'),
     EXISTS (SELECT 1 FROM sqlite_master WHERE tbl_name = :name COLLATE NOCASE
         AND (sql LIKE '%CHECK%' OR sql LIKE '%UNIQUE%')),
-    EXISTS (SELECT 1 {_SQLITE_REFERENCES})
+    EXISTS (SELECT 1 {_SQLITE_REFERENCES}),
+    FALSE
 """
 _MYSQL_REFERENCES = """
 FROM information_schema.referential_constraints
@@ -61,7 +65,8 @@ SELECT
     EXISTS (SELECT 1 FROM information_schema.check_constraints
         WHERE constraint_schema = COALESCE(:schema, DATABASE()) AND table_name = :name
         AND check_clause NOT LIKE 'json_valid(%'),
-    EXISTS (SELECT 1 {_MYSQL_REFERENCES})
+    EXISTS (SELECT 1 {_MYSQL_REFERENCES}),
+    FALSE
 """
 _MYSQL_COLUMNS = """
 SELECT c.column_name, c.collation_name, t.engine
@@ -69,7 +74,8 @@ FROM information_schema.columns c JOIN information_schema.tables t USING (table_
 WHERE table_schema = COALESCE(:schema, DATABASE()) AND table_name = :name
 """
 _FACTS = {"postgresql": _POSTGRESQL_FACTS, "sqlite": _SQLITE_FACTS, "mysql": _MYSQL_FACTS, "mariadb": _MYSQL_FACTS}
-"""Whether a table has side effects, deferred checks, checks of unknown columns, and foreign keys that refer to it."""
+"""Whether a table has side effects, deferred checks, checks of unknown columns, foreign keys that refer to it, and side
+effects of deletions alone."""
 DIALECTS = tuple(_FACTS)
 _ANY_DEFERRED = {
     "postgresql": "SELECT 1 FROM pg_trigger WHERE tginitdeferred LIMIT 1",
@@ -100,6 +106,14 @@ class Constraints:
     """Whether a write may read or change other rows, through a trigger or a cascade, or may be rounded."""
     is_deferred: bool = False
     """Whether a write may be checked only at the commit."""
+    is_referenced: bool = False
+    cascades: bool = False
+    """Whether deleting a row may change its children."""
+    provable: Provable | None = None
+
+    def reaches_others(self, after: Stored | None) -> bool:
+        """Return whether a write that leaves this row may have side effects."""
+        return self.has_effects or (self.cascades and after is None)
 
 
 def needs_exact_values(connection: Connection) -> bool:
@@ -107,7 +121,7 @@ def needs_exact_values(connection: Connection) -> bool:
     return connection.dialect.name == "postgresql" and not connection.exec_driver_sql(_HAS_EXACT_VALUES).scalar()
 
 
-def read_constraints(connection: Connection, tables: Iterable[Table]) -> dict[Table, Constraints]:
+def read_constraints(connection: Connection, tables: Sequence[Table]) -> dict[Table, Constraints]:
     """Return those of each table. Raises SchemaBehind, or SettingsError if the schema lets replicas differ."""
     inspector = inspect(connection)
     found: dict[Table, Constraints] = {}
@@ -119,7 +133,8 @@ def read_constraints(connection: Connection, tables: Iterable[Table]) -> dict[Ta
             except SettingsError as error:
                 refusals.append(error)
     refuse_all(refusals)
-    return found
+    provable = read_provable(connection, tables)
+    return {table: replace(own, provable=provable.get(table)) for table, own in found.items()}
 
 
 def _constraints(connection: Connection, inspector: Inspector, table: Table) -> Constraints:
@@ -136,12 +151,13 @@ def _constraints(connection: Connection, inspector: Inspector, table: Table) -> 
 
     qualified = connection.dialect.identifier_preparer.format_table(table.sql)
     names = {"name": name, "schema": schema, "qualified": qualified}
-    has_effects, is_deferred, is_opaque, is_referenced = connection.execute(text(_FACTS[dialect]), names).one()
+    facts = connection.execute(text(_FACTS[dialect]), names).one()
+    has_effects, is_deferred, is_opaque, is_referenced, cascades = facts
     foreign = {column for key in inspector.get_foreign_keys(name, schema) for column in key["constrained_columns"]}
     checked = foreign | _constrained_columns(inspector, table, found)
     if has_effects or is_opaque or any("computed" in found[column] for column in checked):
         checked = set(found)
-    if has_effects and dialect in _ANY_DEFERRED:
+    if (has_effects or cascades) and dialect in _ANY_DEFERRED:
         is_deferred = connection.scalar(text(_ANY_DEFERRED[dialect]))
 
     if dialect == "sqlite":
@@ -156,6 +172,8 @@ def _constraints(connection: Connection, inspector: Inspector, table: Table) -> 
         checked_names=frozenset(field.name for field in table.fields if field.column.name in checked),
         has_effects=bool(has_effects),
         is_deferred=bool(is_deferred),
+        is_referenced=bool(is_referenced),
+        cascades=bool(cascades),
     )
 
 

@@ -14,6 +14,7 @@ from sqlalchemy import (
     CheckConstraint,
     Column,
     Connection,
+    Dialect,
     ForeignKeyConstraint,
     Index,
     Inspector,
@@ -101,11 +102,7 @@ class _Comparison:
             yield from self._missing_members(field, checks, found)
 
     def _declared(self, *kinds: type) -> list[Any]:
-        """Return the model's constraints and indexes of these kinds, except for the CHECKs that a type brings."""
-        of_columns = [each for column in self._sql.columns for each in column.constraints]
-        items: list[Any] = [*self._sql.constraints, *self._sql.indexes, *of_columns]
-        chosen = [each for each in items if isinstance(each, kinds) and not getattr(each, "_type_bound", False)]
-        return [each for each in chosen if is_created(each, self._dialect)]
+        return declared_in(self._table, self._dialect, *kinds)
 
     def _name_of(self, item: Any) -> str:
         """Return the name in the database, after the naming convention and the limit of its length."""
@@ -207,9 +204,7 @@ class _Comparison:
     # --- CHECKs and enums ---------------------------------------------------------------------------------------------
 
     def _check_of(self, check: CheckConstraint) -> _Check:
-        options = {"literal_binds": True, "include_table": False}
-        sql = check.sqltext.compile(dialect=self._connection.dialect, compile_kwargs=options)
-        return _Check(self._name_of(check), str(sql))
+        return _Check(self._name_of(check), sql_of(check, self._connection.dialect))
 
     def _found_checks(self) -> list[_Check]:
         if self._dialect == "sqlite":
@@ -267,6 +262,20 @@ class _Comparison:
             for member in members:
                 if member not in max(lists, key=len):
                     yield f"the member {member!r} in the CHECK of its column {column.name}"
+
+
+def declared_in(table: Table, dialect: str, *kinds: type) -> list[Any]:
+    """Return the model's constraints and indexes of these kinds, except for the CHECKs that a type brings."""
+    of_columns = [each for column in table.sql.columns for each in column.constraints]
+    items: list[Any] = [*table.sql.constraints, *table.sql.indexes, *of_columns]
+    chosen = [each for each in items if isinstance(each, kinds) and not getattr(each, "_type_bound", False)]
+    return [each for each in chosen if is_created(each, dialect)]
+
+
+def sql_of(check: CheckConstraint, dialect: Dialect) -> str:
+    """Return the expression of a model's CHECK."""
+    options = {"literal_binds": True, "include_table": False}
+    return str(check.sqltext.compile(dialect=dialect, compile_kwargs=options))
 
 
 def is_created(item: Any, dialect: str) -> bool:

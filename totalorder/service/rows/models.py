@@ -29,6 +29,7 @@ class Model:
         deletes_related: Whether a Session that deletes one of its rows changes others too.
         factories: For each attribute with a `default_factory` that varies, what replaces its value.
         is_built: Whether its instances can be built from the rows of a workspace.
+        is_loaded_whole: Whether such an instance is also exactly what a SELECT would give.
         why_not_plain: What plain rows would miss, if anything.
     """
 
@@ -54,6 +55,7 @@ class Model:
             self._check_versions(mapper.version_id_col, mapper.version_id_generator)
 
         self.is_built = False
+        self.is_loaded_whole = False
         self.why_not_plain = "has not been reviewed"
 
     def _add_factory(self, name: str, field: Field, declared: Mapping[Column[Any], Make]) -> None:
@@ -89,6 +91,8 @@ class Model:
             return
 
         self.is_built = not why_not_built(self.mapper)
+        is_simple = all(each.key in table.names and not each.deferred for each in self.mapper.column_attrs)
+        self.is_loaded_whole = self.is_built and is_simple and not self.mapper.always_refresh
         has_late_values = self.factories or table.left or table.left_at_update or table.has_random_updates
         self.why_not_plain = why_not_plain(self.mapper) or ("has a computed value" if has_late_values else "")
         if not self.why_not_plain:
@@ -133,7 +137,7 @@ class Models:
         sessions: object = None,
         context: Callable[[], AbstractContextManager[Any]] | None = None,
     ) -> None:
-        self._dialect = dialect
+        self.dialect = dialect
         self._declared = {_column_of(key, make): make for key, make in (defaults or {}).items()}
         self.scope = sessions if isinstance(sessions, scoped_session) else None
         self.maker = _maker_of(sessions)
@@ -161,7 +165,7 @@ class Models:
             if isinstance(sql, sqlalchemy.Table) and sql.fullname not in self.tables:
                 users = [mapper for mapper in mappers if sql in mapper.tables]
                 source = users[0].class_ if len(users) == 1 and _is_whole(users[0], sql) else sql
-                self.tables[sql.fullname] = Table(source, self._dialect, self._declared)
+                self.tables[sql.fullname] = Table(source, self.dialect, self._declared)
 
         for mapper in mappers:
             if not all(isinstance(each, sqlalchemy.Table) for each in mapper.tables) or not mapper.tables:

@@ -5,6 +5,7 @@ the ORM builds for relationships.
 """
 
 import json
+import math
 import re
 from collections.abc import Callable, Container, Iterator
 from contextlib import suppress
@@ -139,9 +140,9 @@ class _Compiler(SQLCompiler):
         is_distinct = select._distinct or any(getattr(it, "operator", None) is operators.distinct_op for it in columns)
         described = getattr(self.statement, "column_descriptions", ())
         if any(each["expr"] is each.get("entity") for each in described):
-            columns.sort(key=lambda column: not _bare(column).primary_key)
+            columns.sort(key=_place_in_key)
 
-        given = [_Term.of(clause, select) for clause in select._order_by_clauses]
+        given = [Term.of(clause, select) for clause in select._order_by_clauses]
         terms = [*given, *_tie_breaks(columns, given)]
         ordered = select._generate()  # `order_by` would hand the statement to the ORM again
         ordered._order_by_clauses = tuple(it for term in terms for it in self._clauses(term, is_distinct=is_distinct))
@@ -155,7 +156,7 @@ class _Compiler(SQLCompiler):
             compound = compound.order_by(*map(sqlalchemy.literal_column, places))
         return super().visit_compound_select(compound, *arguments, **keywords)  # type: ignore[no-untyped-call]
 
-    def _clauses(self, term: "_Term", *, is_distinct: bool) -> Iterator[Any]:
+    def _clauses(self, term: "Term", *, is_distinct: bool) -> Iterator[Any]:
         """Sort texts by their bytes, and NULL after all values. With DISTINCT, only selected columns are allowed."""
         value, name = term.value, self.dialect.name
         kind = base_of(value.type, self.dialect.name, self.dialect)
@@ -228,7 +229,7 @@ def _checking(store: Convert, *, converts: bool) -> Callable[[Any], Any]:
     return check
 
 
-class _Term:
+class Term:
     """One part of an ORDER BY. `clause` is None if the application has not written it."""
 
     def __init__(self, value: Any, clause: Any = None, direction: Any = None, nulls: Any = None) -> None:
@@ -238,7 +239,7 @@ class _Term:
         self.nulls = nulls
 
     @classmethod
-    def of(cls, clause: Any, select: Any) -> "_Term":
+    def of(cls, clause: Any, select: Any) -> "Term":
         value, direction, nulls = clause, None, None
         while True:
             modifier = value.modifier if isinstance(value, UnaryExpression) else None
@@ -260,7 +261,14 @@ def _bare(value: Any) -> Any:
     return value
 
 
-def _tie_breaks(columns: list[Any], given: list[_Term]) -> Iterator[_Term]:
+def _place_in_key(column: Any) -> float:
+    """Plain rows follow the primary key's own order, which need not be that of its columns in the table."""
+    bases = _bare(column).base_columns if _bare(column).primary_key else ()
+    keys = (enumerate(base.table.primary_key) for base in bases)
+    return next((place for key in keys for place, each in key if each in bases), math.inf)
+
+
+def _tie_breaks(columns: list[Any], given: list[Term]) -> Iterator[Term]:
     """Yield the columns that the earlier terms do not determine."""
     ordered = {term.value for term in given}
     for column in map(_bare, columns):
@@ -270,4 +278,4 @@ def _tie_breaks(columns: list[Any], given: list[_Term]) -> Iterator[_Term]:
         is_constant = isinstance(column, BindParameter | Null) or getattr(column, "is_literal", False)
         if not is_constant and column not in ordered and not (key and key <= ordered):
             ordered.add(column)
-            yield _Term(column)
+            yield Term(column)

@@ -1,8 +1,11 @@
 """The statements that read and write many rows of one table."""
 
-from collections.abc import Sequence
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, nullcontext
+from decimal import Decimal
 from functools import lru_cache
-from operator import itemgetter
+from operator import call, itemgetter
 from typing import Any
 
 from sqlalchemy import (
@@ -15,6 +18,8 @@ from sqlalchemy import (
     bindparam,
     cast,
     func,
+    literal,
+    literal_column,
     select,
     true,
     tuple_,
@@ -22,9 +27,12 @@ from sqlalchemy import (
     types,
 )
 from sqlalchemy.dialects import postgresql
+from sqlalchemy.exc import DBAPIError
 from sqlalchemy.schema import Sequence as SqlSequence
 from sqlalchemy.sql.expression import Executable, TableValuedAlias
 
+from totalorder.service.rows.columns import Convert
+from totalorder.service.rows.groups import Grouping, Numbers, is_number
 from totalorder.service.rows.tables import Field, Stored, Table
 
 _MAX_STATEMENTS = 1_024
@@ -41,15 +49,48 @@ _WIDEST: dict[str, types.TypeEngine[Any]] = {"text": Text(), "integer": types.Bi
 def load(connection: Connection, table: Table, keys: Sequence[Any]) -> list[Stored]:
     """Return the rows that have these keys."""
     if connection.dialect.name == "postgresql" and table.is_exact:
-        columns = [keys] if table.key_name else zip(*keys, strict=True)
-        arrays = {_parameter(field): _array(field, it) for field, it in zip(table.key_fields, columns, strict=True)}
-        return table.loaded(connection.execute(_select_by_arrays(table), arrays).all())
+        return table.loaded(connection.execute(_select_by_arrays(table), _arrays(table.key_fields, keys)).all())
 
     rows = []
     step = _MAX_PARAMETERS // len(table.key_fields)
     for start in range(0, len(keys), step):
         rows += table.loaded(connection.execute(_select_by_list(table), {"keys": keys[start : start + step]}).all())
     return rows
+
+
+def load_keys(connection: Connection, grouping: Grouping, values: Sequence[Any], limit: int) -> dict[Any, list[Any]]:
+    """Return up to `limit` primary keys of each of these groups that has rows. It needs PostgreSQL."""
+    table = grouping.table
+    found = defaultdict(list)
+    for place, *parts in connection.execute(_select_groups(grouping, limit), _arrays(grouping.fields, values)):
+        key = tuple(map(_stored, table.key_fields, parts))
+        found[values[place - 1]].append(key[0] if table.key_name else key)
+    return found
+
+
+def _stored(field: Field, value: Any) -> Any:
+    return value if field.codec.load is None else field.codec.load(value)
+
+
+def load_totals(connection: Connection, grouping: Grouping, values: Sequence[Any]) -> dict[Any, Numbers]:
+    """Return the totals of each of these groups that has rows. It needs PostgreSQL."""
+    kinds: list[Convert] = [int]
+    for field in grouping.summed or ():
+        kinds += int, Decimal if field.codec.kind.startswith("numeric") else int
+    records = connection.execute(_select_groups(grouping, None), _arrays(grouping.fields, values)).all()
+    return {values[place - 1]: tuple(map(call, kinds, numbers)) for place, *numbers in records}
+
+
+@contextmanager
+def pipeline(connection: Connection) -> Iterator[None]:
+    """During a block, send statements without waiting for their results, if the driver can."""
+    dialect: Any = connection.dialect
+    driver: Any = connection.connection.driver_connection
+    try:
+        with driver.pipeline() if dialect.driver == "psycopg" else nullcontext():
+            yield
+    except dialect.loaded_dbapi.Error as error:
+        raise DBAPIError.instance(None, None, error, dialect.loaded_dbapi.Error, dialect=dialect) from error
 
 
 def write(
@@ -87,6 +128,30 @@ def _select_by_arrays(table: Table) -> Executable:
     matching = and_(*(field.column == given.c[_parameter(field)] for field in table.key_fields))
     found = select(table.sql).where(matching).limit(1).lateral()
     return select(found).select_from(given).join(found, true())
+
+
+@lru_cache(_MAX_STATEMENTS)
+def _select_groups(grouping: Grouping, limit: int | None) -> Executable:
+    """Each record starts with the place of its group among the given values."""
+    given = _unnested(grouping.fields, with_ordinality="place")
+    matching = [field.column == given.c[_parameter(field)] for field in grouping.fields]
+    matching += [test(field.column, _literal(field, value)) for field, test, value in grouping.conditions]
+    if grouping.summed is None:
+        found = select(*(field.column for field in grouping.table.key_fields)).limit(literal_column(str(limit)))
+    else:
+        numbers: list[Any] = [func.count()]
+        for field in grouping.summed:
+            total = func.sum(field.column) if is_number(field) else literal_column("0")
+            numbers += func.count(field.column), func.coalesce(total, literal_column("0"))
+        found = select(*numbers).select_from(grouping.table.sql).having(func.count() > literal_column("0"))
+    lateral = found.where(*matching).lateral()
+    return select(given.c.place, lateral).select_from(given).join(lateral, true())
+
+
+def _literal(field: Field, value: Any) -> Any:
+    if value is None or isinstance(value, tuple):
+        return value
+    return literal(value, field.column.type)
 
 
 @lru_cache(_MAX_STATEMENTS)
@@ -150,13 +215,19 @@ def follow_counter(connection: Connection, table: Table, field: Field, value: in
 # --- PostgreSQL's arrays ----------------------------------------------------------------------------------------------
 
 
-def _unnested(fields: Sequence[Field]) -> TableValuedAlias:
+def _unnested(fields: Sequence[Field], **options: Any) -> TableValuedAlias:
     arrays = [cast(bindparam(_parameter(field), type_=Text), ARRAY(_element_type(field))) for field in fields]
-    return func.unnest(*arrays).table_valued(*map(_parameter, fields)).render_derived("given")
+    return func.unnest(*arrays).table_valued(*map(_parameter, fields), **options).render_derived("given")
 
 
 def _element_type(field: Field) -> types.TypeEngine[Any]:
     return next((widest for kind, widest in _WIDEST.items() if field.codec.kind.startswith(kind)), field.type)
+
+
+def _arrays(fields: Sequence[Field], keys: Sequence[Any]) -> dict[str, str]:
+    """Return the parameters of `_unnested`. A key of several fields is a tuple."""
+    columns = [keys] if len(fields) == 1 else zip(*keys, strict=True)
+    return {_parameter(field): _array(field, column) for field, column in zip(fields, columns, strict=True)}
 
 
 def _array(field: Field, values: Sequence[Any]) -> str:

@@ -37,6 +37,10 @@ class Field:
     codec: Codec
     is_exact: bool
 
+    def shown(self, stored: Any) -> Any:
+        """Return a stored value as a handler gets it."""
+        return stored if stored is None or self.codec.show is None else self.codec.show(stored)
+
 
 class Table:
     """A table's columns, and the conversions of its rows and keys.
@@ -77,7 +81,7 @@ class Table:
 
         self.has_key = bool(self.sql.primary_key)
         key_columns = mapper.primary_key if mapper else self.sql.primary_key or self.sql.columns
-        self.key_fields = [self.by_key[column.key] for column in key_columns]
+        self.key_fields = tuple(self.by_key[column.key] for column in key_columns)
         self.key_name = self.key_fields[0].name if len(self.key_fields) == 1 else ""
         kind = self.key_fields[0].codec.kind if self.key_name else ""
         self.key_type = {"text": str, "integer": int}.get(kind)
@@ -174,7 +178,7 @@ class Table:
     def identity_of(self, key: Any) -> Any:
         """Return a key as the ORM has it."""
         parts = zip(self.key_fields, (key,) if self.key_name else key, strict=True)
-        shown = tuple(part if field.codec.show is None else field.codec.show(part) for field, part in parts)
+        shown = tuple(field.shown(part) for field, part in parts)
         return shown[0] if self.key_name else shown
 
     # --- rows ---------------------------------------------------------------------------------------------------------

@@ -26,14 +26,23 @@ _OTHER_TYPES = (20, 3091)
 
 def refused(error: BaseException | None = None) -> EventRejected:
     """Return the rejection for a violation. It omits the database's message, which may quote a row."""
+    return refused_by(constraint_of(error))
+
+
+def refused_by(constraint: str) -> EventRejected:
+    """Return the rejection for a constraint whose name may be unknown."""
+    what = f"The constraint {constraint:.200}" if constraint else "A constraint or a trigger"
+    return EventRejected(f"{what} has refused the event's changes", kind="ConstraintViolated")
+
+
+def constraint_of(error: BaseException | None) -> str:
+    """Return the name of the constraint in a database's error, if it has one."""
     cause: Any = getattr(error, "orig", None)
     first = next(iter(getattr(cause, "args", ())), None)
     name = first.get("n") if isinstance(first, dict) else getattr(getattr(cause, "diag", None), "constraint_name", None)
     if not hasattr(cause, "diag") and not name and (found := _CONSTRAINT.search(str(cause))):
         name = next(filter(None, found.groups()))
-
-    what = f"The constraint {name:.200}" if name else "A constraint or a trigger"
-    return EventRejected(f"{what} has refused the event's changes", kind="ConstraintViolated")
+    return name or ""
 
 
 def blame_values(error: DBAPIError) -> None:

@@ -2,9 +2,13 @@
 
 What a Session takes for a transaction is a *mark* here. A mark gets a savepoint before the first write after it, and
 only if the handler has needed to undo a write before. Otherwise such an undo starts the batch again.
+
+A flush whose changes memory can check is only staged. It is sent if a later statement of the event must see it.
 """
 
+from collections.abc import Callable
 from dataclasses import dataclass
+from itertools import groupby
 from typing import Any, NoReturn
 
 from sqlalchemy import CompoundSelect, Connection, Dialect, Select
@@ -13,6 +17,7 @@ from sqlalchemy.sql.dml import UpdateBase
 
 from totalorder.errors import Error
 from totalorder.service.rows import queries
+from totalorder.service.rows.proofs import Violation
 from totalorder.service.rows.violations import blame_values, is_violation
 from totalorder.service.run import Run
 from totalorder.service.sessions.writes import Writes
@@ -28,7 +33,11 @@ class _Mark:
 
 
 class EventConnection(Connection):
-    """It shares the driver's connection with a workspace, and never ends the real transaction."""
+    """It shares the driver's connection with a workspace, and never ends the real transaction.
+
+    Attributes:
+        proved: The last violation that memory had foreseen, and that every replica's database therefore raises.
+    """
 
     def __init__(self, run: Run, dialect: Dialect) -> None:
         shared = run.workspace.connection
@@ -41,6 +50,7 @@ class EventConnection(Connection):
         self._has_returned = False
         self._has_savepoints = False
         self._shows_violations = False
+        self.proved: Exception | None = None
         self._aborted: Exception | None = None
         """The error of a write or a statement, until the handler rolls back."""
 
@@ -57,8 +67,8 @@ class EventConnection(Connection):
         """Keep or undo the event's writes."""
         if not is_kept:
             self._return_to(0)
-        elif self._writes is not None:
-            self._writes.hand_over()
+        elif self._run.workspace.staged:
+            self._run.workspace.keep()
         self._drop_from(0)
         self._writes = None
         self._shows_violations = False
@@ -70,7 +80,7 @@ class EventConnection(Connection):
 
     def check_usable(self) -> None:
         """Raise the error that the handler has caught without a rollback. PostgreSQL would not continue."""
-        if self._run.failure is not None:
+        if self._run.failure is not None or self._run.refusal is not None:
             self._run.interrupt()
         if self._aborted is not None:
             raise self._aborted
@@ -84,34 +94,52 @@ class EventConnection(Connection):
         if write is None:
             if not (isinstance(statement, Select | CompoundSelect) or getattr(statement, "is_select", False)):
                 queries.refuse("is SQL text, or changes the schema", "Build it with select, insert, update or delete")
-            self._write_postponed()
             return super().execute(statement, parameters, execution_options=execution_options)
 
-        assert self._writes is not None, "only a Session writes"
         assert isinstance(write, UpdateBase), "it is a write, or the ORM's wrapper of one"
         run = super().execute
         try:
-            is_last_flush = self._has_returned and "compiled_cache" in (execution_options or ())
-            if is_last_flush and (result := self._writes.postpone(write, parameters)) is not None:
-                return result
-            self._write_postponed()
-            self._pass_marks()
-            return self._writes.execute(
-                write, parameters, lambda own: run(statement, own, execution_options=execution_options), run
+            return self._write(
+                write,
+                parameters,
+                lambda own: run(statement, own, execution_options=execution_options),
+                is_flush="compiled_cache" in (execution_options or ()),
             )
         except Exception as error:
             self._aborted = error
             raise
 
-    def _write_postponed(self) -> None:
-        if self._writes is not None and self._writes.postponed:
-            self._pass_marks()
-            self._writes.hand_over()
-            self._run.guarded(self._run.workspace.flush_models)
+    def _write(self, statement: UpdateBase, parameters: Any, run: Callable[[Any], Any], *, is_flush: bool) -> Any:
+        assert self._writes is not None, "only a Session writes"
+        write = self._writes.prepare(statement, parameters, super().execute)
+        is_violation_proved = False
+        try:
+            if is_flush and write.is_predicted:
+                result = self._writes.stage(write, may_fail_later=self._has_returned)
+                if result is not None:
+                    return result
+        except Violation as violation:
+            if not self._shows_violations:
+                self._run.refuse(violation)
+            is_violation_proved = True  # the handler gets the database's own error
+
+        self._send(passes_all=True)
+        try:
+            return self._writes.execute(write, run)
+        except DBAPIError as error:
+            self.proved = error if is_violation_proved else None
+            raise
 
     def _execute_context(self, dialect: Any, constructor: Any, statement: Any, *arguments: Any, **named: Any) -> Any:
-        """The compiled statement knows its tables, whose earlier changes it must see."""
-        self._run.guarded(lambda: self._run.workspace.flush_tables(statement.used_tables))
+        """The compiled statement knows its tables, whose earlier changes it must see. A query may fail too."""
+        workspace = self._run.workspace
+        is_needed = workspace.has_staged(statement.used_tables)
+        if self._writes is None:
+            if is_needed:
+                self._run.guarded(workspace.send_staged)
+        elif is_needed or (self._has_savepoints and not self._marks[-1].is_passed):
+            self._send(passes_all=self._has_savepoints)
+        self._run.guarded(lambda: workspace.flush_tables(statement.used_tables))
         return super()._execute_context(dialect, constructor, statement, *arguments, **named)
 
     def scalar(self, statement: Any, parameters: Any = None, *, execution_options: Any = None) -> Any:
@@ -137,18 +165,27 @@ class EventConnection(Connection):
 
     # --- transactions -------------------------------------------------------------------------------------------------
 
-    def _pass_marks(self) -> None:
-        if self._marks[-1].is_passed:
-            return
-        self._run.guarded(self._run.workspace.flush_models)
-        savepoint = ""
-        if self._has_savepoints:
-            savepoint = self._run.workspace.name_savepoint()
-            self._control(f"SAVEPOINT {savepoint}")
-        for mark in self._marks:
-            if not mark.is_passed:
+    def _send(self, *, passes_all: bool) -> None:
+        """Write all earlier changes. Pass the marks before the staged ones, or with `passes_all` the later ones too."""
+        assert self._writes is not None, "only a Session has marks"
+        length = len(self._writes.journal)
+        passed = [mark for mark in self._marks if not mark.is_passed and (passes_all or mark.changes < length)]
+        for changes, marks in groupby(passed, lambda mark: mark.changes):
+            self._send_until(changes)
+            savepoint = self._run.workspace.name_savepoint() if self._has_savepoints else ""
+            if savepoint:
+                self._control(f"SAVEPOINT {savepoint}")
+            for mark in marks:
                 mark.is_passed = True
                 mark.savepoint = savepoint
+        self._send_until(length)
+
+    def _send_until(self, length: int) -> None:
+        assert self._writes is not None, "only a Session has a journal"
+        workspace = self._run.workspace
+        if (count := length - self._writes.sent) > 0:
+            self._run.guarded(lambda: workspace.keep(count))
+        self._run.guarded(workspace.flush_models)
 
     def _add_mark(self) -> None:
         assert self._writes is not None, "only a Session has transactions"
@@ -168,17 +205,17 @@ class EventConnection(Connection):
         if self._writes is None or self._run.failure is not None:
             return
 
-        self._writes.postponed.clear()  # only the last flush has any, and it has failed
+        has_failed = isinstance(self._aborted, DBAPIError)
         if mark.savepoint:
             self._control(f"ROLLBACK TO SAVEPOINT {mark.savepoint}")
-            self._writes.undo(mark.changes)
-            self._aborted = None
-        elif mark.is_passed:
-            self._run.need_savepoints()
-        elif isinstance(self._aborted, DBAPIError):  # a query has failed
+        elif has_failed and self._has_savepoints:  # the mark is later than the error
             self._run.failure = self._aborted
-        else:
-            self._aborted = None
+            return
+        elif has_failed or mark.is_passed:
+            self._run.need_savepoints()
+            return
+        self._writes.undo(mark.changes)
+        self._aborted = None
 
     def _control(self, sql: str) -> None:
         self._run.guarded(lambda: self._run.workspace.connection.exec_driver_sql(sql))

@@ -1,31 +1,36 @@
 """The Session of one event. It is the application's own class, with values from the order and the batch's rows."""
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from functools import cache
 from typing import Any
 
-from sqlalchemy import Connection, event, inspect
+from sqlalchemy import Result, Select, event, inspect
 from sqlalchemy.orm import (
+    InstanceState,
     LoaderCallableStatus,
     Mapper,
+    ORMExecuteState,
     PassiveFlag,
     Session,
-    make_transient_to_detached,
     unitofwork,
 )
-from sqlalchemy.orm.attributes import flag_modified, set_committed_value
+from sqlalchemy.orm.attributes import flag_modified, instance_state, set_committed_value
 
 from totalorder.service.rows.columns import WrongType
 from totalorder.service.rows.models import Model, Models, is_from_factory
-from totalorder.service.rows.tables import Table
+from totalorder.service.rows.tables import Stored, Table
+from totalorder.service.sessions.connection import EventConnection
 from totalorder.service.state import STATE, State
 
 _SAVE_ALL, _DELETE_ALL = (
     getattr(unitofwork, name, None) or getattr(unitofwork, f"_{name}") for name in ("SaveUpdateAll", "DeleteAll")
 )
+_USUAL_OPTIONS = {"autoflush", "_sa_orm_load_options", "_result_disable_adapt_to_context"}
 
 
-def new_session(models: Models, kind: type[Session] | None, state: State, connection: Connection) -> "EventSession":
+def new_session(
+    models: Models, kind: type[Session] | None, state: State, connection: EventConnection
+) -> "EventSession":
     """Return a Session. `kind` is the class that the handler takes, or None if it takes a State."""
     maker = models.maker
     classes: Any = maker.class_, kind or Session
@@ -40,6 +45,7 @@ def _class_of(made: Any, wanted: Any) -> type:
     own = type(wanted.__name__, (EventSession, made) if issubclass(made, wanted) else (EventSession, wanted, made), {})
     event.listen(own, "transient_to_pending", lambda session, row: session._event.note_new(row))
     event.listen(own, "loaded_as_persistent", lambda session, row: session._event.watch(row))
+    event.listen(own, "do_orm_execute", lambda execution: execution.session._answer(execution))
     event.listen(own, "before_flush", lambda session, flush, _: session._event.prepare(session, flush))
     event.listen(own, "after_flush", lambda session, _: session._event.note_updates(session))
     event.listen(own, "after_flush_postexec", lambda session, _: session._event.refresh(session))
@@ -51,7 +57,7 @@ class EventSession(Session):
 
     _event: "_Event"
 
-    def get_bind(self, mapper: Any = None, *_: Any, **__: Any) -> Connection:
+    def get_bind(self, mapper: Any = None, *_: Any, **__: Any) -> EventConnection:
         """See Session."""
         if mapper is not None:
             self._event.models.of(inspect(mapper).class_)
@@ -97,18 +103,82 @@ class EventSession(Session):
             self.flush()
             if (found := super()._identity_lookup(mapper, primary_key_identity, *arguments, **keywords)) is not None:
                 return found
-        return self._build(model, table, key)
-
-    def _build(self, model: Model, table: Table, key: Any) -> Any:
-        if (stored := self._event.state._stored(table, key)) is None:
+        if (stored := own.state._run.stored(table, key)) is None:
             return LoaderCallableStatus.PASSIVE_CLASS_MISMATCH  # both callers then return None
+        return self._instance(model, table, stored)
 
+    def _answer(self, execution: ORMExecuteState) -> Result[Any] | None:
+        """Return the result of a query, of a lazy load or of a refresh if memory has it."""
+        statement, run = execution.statement, self._event.state._run
+        if not isinstance(statement, Select) or not self._may_answer(execution):
+            return None
+        if (planned := run.plan_of(statement)) is None:
+            return None
+        plan, options = planned[0], execution.load_options
+        if plan.model is not None and not plan.model.is_loaded_whole:
+            return None
+        refreshed, names = options._refresh_state, getattr(statement._compile_options, "_only_load_props", None)
+        if options._is_user_refresh and not plan.table.names.issuperset(names or ()):
+            return None
+        if plan.result is None:
+            first = execution.invoke_statement().freeze()
+            plan.result = first.with_new_rows([])
+            return first()
+
+        if options._autoflush:
+            self._autoflush()
+        self._event.connection.check_usable()
+        parameters: Any = execution.parameters
+        if (found := run.answer(*planned, parameters or {})) is None:
+            return None
+        if refreshed is not None:
+            found = [(_refreshed(refreshed, plan.table, stored, names),) for stored in found]
+        elif plan.model is not None:
+            found = [(self._instance(plan.model, plan.table, stored),) for stored in found]
+        self._autobegin_t()
+        result: Result[Any] = plan.result.with_new_rows(found)()
+        return result
+
+    def _may_answer(self, execution: ORMExecuteState) -> bool:
+        if self._event.models.has_listeners or not self.is_active or not execution.is_orm_statement:
+            return False
+        options = execution.load_options
+        is_unusual = options._populate_existing or options._version_check or options._only_return_tuples
+        is_unusual = is_unusual or options._yield_per or options._identity_token is not None
+        return not is_unusual and execution.local_execution_options.keys() <= _USUAL_OPTIONS
+
+    def _instance(self, model: Model, table: Table, stored: Stored) -> Any:
+        """Return what a SELECT would for a row. It gives an existing instance only the values that it lacks."""
+        identity = table.identity_of(table.key_of(stored))
+        key = model.mapper.identity_key_from_primary_key((identity,) if table.key_name else identity)
+        if (row := self.identity_map.get(key)) is not None:
+            found = instance_state(row)
+            if missing := table.names - found.dict.keys() - found.committed_state.keys():
+                _refreshed(found, table, stored, missing)
+            return row
+
+        self._autobegin_t()
         row = model.mapper.class_manager.new_instance()
         row.__dict__.update(table.shown(stored))
-        make_transient_to_detached(row)
-        self.add(row)
+        found = instance_state(row)
+        found.key = key
+        found.session_id = self.hash_key
+        self.identity_map._add_unpresent(found, key)
+        if not model.is_loaded_whole:
+            found._expire_attributes(found.dict, found.unloaded)
         self._event.watch(row)
         return row
+
+
+def _refreshed(found: InstanceState[Any], table: Table, stored: Stored, names: Collection[str] | None) -> Any:
+    """Give an instance the stored values of some attributes or of all, and return it."""
+    values = table.shown(stored)
+    found.dict.update({name: values[name] for name in table.names.intersection(names or values)})
+    if names:
+        found._commit(found.dict, names)
+    else:
+        found._commit_all(found.dict, found._instance_dict())
+    return found.obj()
 
 
 def _exact_key(table: Table, identity: Any) -> Any:
@@ -126,7 +196,7 @@ def _exact_key(table: Table, identity: Any) -> Any:
 class _Event:
     """What a Session needs of its event. `is_plain` asks for the behaviour of plain rows, where that differs."""
 
-    def __init__(self, models: Models, state: State, connection: Connection, *, is_plain: bool) -> None:
+    def __init__(self, models: Models, state: State, connection: EventConnection, *, is_plain: bool) -> None:
         self.models = models
         self.state = state
         self.connection = connection

@@ -8,8 +8,8 @@ from sqlalchemy import Select, inspect
 from sqlalchemy.orm import Session, make_transient
 from sqlalchemy.orm.attributes import flag_modified, set_committed_value
 
+from totalorder.service.rows.loaded import Change
 from totalorder.service.rows.models import Model
-from totalorder.service.rows.workspace import Change
 from totalorder.service.run import Run
 from totalorder.service.sessions.connection import EventConnection
 from totalorder.service.sessions.session import EventSession, new_session
@@ -219,6 +219,9 @@ class SessionState(State):
         for rows, key, before, after in self._writes.journal:
             self._note_written(rows, key, before, after)
         return super()._changes()
+
+    def _finish(self) -> list[Change]:
+        return self._changes()
 
     def _end(self, changes: list[Change] | None) -> None:
         with self._exits:

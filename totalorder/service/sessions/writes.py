@@ -5,6 +5,7 @@ statement, and for custom types, the rows are read before and after it.
 """
 
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field as default
 from types import SimpleNamespace
 from typing import Any
 
@@ -13,9 +14,10 @@ from sqlalchemy.sql import operators
 
 from totalorder.errors import Error
 from totalorder.service.rows import statements
+from totalorder.service.rows.loaded import Change, Rows
 from totalorder.service.rows.queries import refuse
-from totalorder.service.rows.tables import Field, Stored, Table
-from totalorder.service.rows.workspace import Change, Rows
+from totalorder.service.rows.tables import Stored, Table
+from totalorder.service.rows.writer import Need
 from totalorder.service.state import State
 
 MAX_ROWS = 100_000
@@ -25,12 +27,35 @@ _NO_DEFAULTS = SimpleNamespace(prefetch=(), postfetch=(), effective_returning=No
 Parameters = dict[str, Any]
 
 
+@dataclass
+class Write:
+    """A statement with its completed parameters.
+
+    Attributes:
+        changes: Its effect, if that is known before it runs.
+        is_predicted: Whether the database would change exactly these rows, unless a constraint refuses that.
+        finish: Reads its effect after it has run.
+    """
+
+    statement: Any
+    rows: Rows
+    sets: list[Parameters]
+    is_many: bool
+    changes: list[Change] = default(default_factory=list)
+    is_predicted: bool = False
+    finish: Callable[[], None] | None = None
+
+    @property
+    def reaches_others(self) -> bool:
+        """Whether it may have side effects."""
+        return self.rows.constraints.reaches_others(None if self.statement.is_delete else {})
+
+
 class Writes:
     """`is_plain` asks for exactly the writes of plain rows, where a Session's would differ.
 
     Attributes:
-        journal: The change of each row by each statement.
-        postponed: Its last changes, if neither the database nor the workspace has them yet.
+        journal: The change of each row by each statement. The last ones may still be staged in the workspace.
         has_unseen_effects: Whether a trigger or a cascade may have changed rows since the State has reset this.
     """
 
@@ -42,18 +67,24 @@ class Writes:
         self._has_effects = False
         self.has_unseen_effects = False
         self.journal: list[Change] = []
-        self.postponed: list[Change] = []
+
+    @property
+    def sent(self) -> int:
+        """How many changes of the journal the database has."""
+        return len(self.journal) - len(self._workspace.staged)
 
     def undo(self, length: int) -> None:
-        """Note that the database has rolled back to where the journal had this length."""
-        for rows, key, _, _ in self.journal[length:]:
-            rows.known.pop(key, None)
+        """Return to where the journal had this length. The database must have done so for the changes that it has."""
+        sent = self.sent
+        self._workspace.unstage(max(length - sent, 0))
+        for rows, key, _, _ in self.journal[length:sent]:
+            rows.forget(key)
         del self.journal[length:]
-        if self._has_effects:
+        if self._has_effects and length <= sent:
             self._workspace.forget_models()
 
-    def execute(self, statement: Any, parameters: Any, write: Callable[[Any], Any], read: Callable[..., Any]) -> Any:
-        """Call `write` with the completed parameters, and return its result. `read` executes a query."""
+    def prepare(self, statement: Any, parameters: Any, read: Callable[..., Any]) -> Write:
+        """Complete and check a statement's parameters. `read` executes a query."""
         annotations = statement._annotations  # those of a bulk statement on a model with several tables
         sql = annotations.get("_emit_insert_table", annotations.get("_emit_update_table", statement.table))
         rows = self._workspace.by_name.get(getattr(sql, "fullname", ""))
@@ -61,85 +92,69 @@ class Writes:
             refuse(f"writes {sql.name}, which is not among the service's models", "Add it to `models`")
 
         is_many = not isinstance(parameters, Mapping) and bool(parameters)
-        sets = [dict(each) for each in (parameters if is_many else [parameters or {}])]
+        write = Write(
+            statement, rows, [dict(each) for each in (parameters if is_many else [parameters or {}])], is_many
+        )
         inline = _inline_values(statement, rows.table)
         if statement.is_insert:
-            finish = self._insert(statement, rows, sets, inline)
-        elif rows.table.is_exact and not inline and (binds := _key_binds(statement, rows.table, sets[0])):
-            finish = self._change_by_key(statement, rows, sets, binds)
+            self._insert(write, inline)
+        elif rows.table.is_exact and not inline and (binds := _key_binds(statement, rows.table, write.sets[0])):
+            self._change_by_key(write, binds)
         else:
-            finish = self._change_matching(statement, rows, sets, inline, read)
+            write.finish = self._change_matching(statement, rows, write.sets, inline, read)
 
-        self._has_effects |= rows.constraints.has_effects
+        is_simple = rows.table.is_predictable and not (inline or statement._return_defaults)
+        write.is_predicted &= is_simple and not rows.constraints.has_effects
+        return write
+
+    def stage(self, write: Write, *, may_fail_later: bool) -> object:
+        """Record a flush's predicted statement without sending it, and return what the flush reads of a result.
+
+        Returns None if the database must check it now. Raises Violation.
+        """
+        workspace = self._workspace
+        count, need = len(workspace.staged), workspace.need
+        is_staged = False
+        try:
+            self._run.guarded(lambda: workspace.stage(write.changes))
+            is_staged = workspace.need <= Need.PARENTS_FIRST or (may_fail_later and not write.reaches_others)
+        finally:
+            if not is_staged:
+                workspace.unstage(count, need)
+        if not is_staged:
+            return None
+
+        self.journal += write.changes
+        context = SimpleNamespace(compiled=_NO_DEFAULTS, compiled_parameters=write.sets, executemany=write.is_many)
+        return SimpleNamespace(context=context, rowcount=len(write.sets), returned_defaults=None)
+
+    def execute(self, write: Write, run: Callable[[Any], Any]) -> Any:
+        """Call `run` with the parameters, and return its result. The database must have all earlier changes."""
+        rows = write.rows
+        self._has_effects |= write.reaches_others
         self._workspace.must_commit |= rows.constraints.is_deferred
-        result = write(sets if is_many else sets[0])
-        if finish is not None:
-            self._run.guarded(finish)
-        if rows.constraints.has_effects:
+        result = run(write.sets if write.is_many else write.sets[0])
+
+        self.journal += write.changes
+        for _, key, before, after in write.changes if rows.table.has_key else ():
+            rows.set(key, before, after)
+        rows.note_written()
+        if write.finish is not None:
+            self._run.guarded(write.finish)
+        if write.reaches_others:
             self.has_unseen_effects = True
             self._workspace.forget_models()
         return result
-
-    def postpone(self, statement: Any, parameters: Any) -> object:
-        """Record a flush's statement without sending it, and return what the flush reads of a result.
-
-        Returns None if only the database can tell its effect.
-        """
-        rows = self._workspace.by_name.get(statement.table.fullname)
-        if rows is None or rows.constraints.has_effects or not rows.table.is_predictable:
-            return None
-        if statement._return_defaults or _inline_values(statement, rows.table):
-            return None
-
-        table = rows.table
-        sets = [dict(each) for each in ([parameters] if isinstance(parameters, Mapping) else parameters)]
-        if statement.is_insert:
-            for each in sets:
-                self._complete(table, each, {})
-            stored = [self._convert(table, each) for each in sets]
-            changes: list[Change] = [(rows, table.key_of(row), None, row) for row in stored]
-        elif binds := _key_binds(statement, table, sets[0]):
-            keys = self._load_keys(rows, sets, binds)
-            changes = [(rows, key, rows.known.get(key), None) for key in keys]
-        else:
-            return None
-
-        places = {(rows, key) for rows, key, _, _ in (*self.postponed, *changes)}
-        is_as_expected = all((rows.known.get(key) is None) == statement.is_insert for _, key, _, _ in changes)
-        if len(places) < len(self.postponed) + len(changes) or not is_as_expected:
-            return None
-        if statement.is_update:
-            pairs = zip(changes, sets, strict=True)
-            changes = [(rows, key, before, self._updated(table, each, before)) for (_, key, before, _), each in pairs]
-
-        self.journal += changes
-        self.postponed += changes
-        context = SimpleNamespace(compiled=_NO_DEFAULTS, compiled_parameters=sets, executemany=len(sets) > 1)
-        return SimpleNamespace(context=context, rowcount=len(sets), returned_defaults=None)
-
-    def hand_over(self) -> None:
-        """Give the postponed changes to the workspace, in their order."""
-        for change in self.postponed:
-            rows, key, _, after = change
-            if after is not None and key not in rows.known:
-                self._workspace.insert_unseen(rows, key, after)
-            else:
-                self._workspace.apply([change])
-        self.postponed.clear()
-
-    def _note(self, rows: Rows, key: Any, before: Stored | None, after: Stored | None) -> None:
-        self.journal.append((rows, key, before, after))
-        rows.known[key] = after
 
     def _note_read(self, rows: Rows, before: Stored | None, after: Stored | None) -> None:
         """Note a change whose rows the database has returned. SQLite may have taken a value that does not fit."""
         table = rows.table
         key = table.key_of(before or after or {}) if table.has_key else object()
         self.journal.append((rows, key, before, after))
-        rows.known.pop(key, None)
-        for field in table.fields if after is not None else ():
+        rows.forget(key)
+        for field in table.fields:
             if after is not None and (before is None or after[field.name] != before[field.name]):
-                table.stores[field.name](_shown(field, after[field.name]))
+                table.stores[field.name](field.shown(after[field.name]))
 
     def _convert(self, table: Table, parameters: Parameters) -> Stored:
         """Replace each value with what its column would store. Returns their stored forms."""
@@ -149,16 +164,15 @@ class Writes:
                 is_null = value is JSON.NULL or value is null()
                 stored[field.name] = own = table.stores[field.name](None if is_null else value)
                 if own is not None:
-                    parameters[key] = _shown(field, own)
+                    parameters[key] = field.shown(own)
                 elif field.codec.kind == "json" and self._is_plain:
                     parameters[key] = null()
         return stored
 
     # --- inserts ------------------------------------------------------------------------------------------------------
 
-    def _insert(
-        self, statement: Any, rows: Rows, sets: Sequence[Parameters], inline: Mapping[str, Any]
-    ) -> Callable[[], None] | None:
+    def _insert(self, write: Write, inline: Mapping[str, Any]) -> None:
+        statement, rows, sets = write.statement, write.rows, write.sets
         if statement.select is not None or statement._multi_values or statement._post_values_clause is not None:
             remedy = "Use session.add(), or pass a list of rows as the second argument of execute()"
             refuse("inserts from a SELECT or a list in values(), or has ON CONFLICT", remedy)
@@ -170,16 +184,15 @@ class Writes:
 
         if not table.has_key:
             blank = dict.fromkeys(table.stores)
-            self.journal += [(rows, object(), None, blank | row) for row in stored]
-            return None
-        if all(len(row) == len(table.fields) for row in stored):
-            for row in stored:
-                self._note(rows, table.key_of(row), None, row)
-            return None
-
-        if not all(field.column.key in sets[0] for field in table.key_fields):
+            write.changes = [(rows, object(), None, blank | row) for row in stored]
+        elif all(len(row) == len(table.fields) for row in stored):
+            write.changes = [(rows, table.key_of(row), None, row) for row in stored]
+            free = {key for _, key, _, _ in write.changes if rows.known.get(key) is None}
+            write.is_predicted = len(free) == len(sets)
+        elif all(field.column.key in sets[0] for field in table.key_fields):
+            write.finish = lambda: self._read_inserted(rows, sets)
+        else:
             refuse(f"leaves a primary key of {table.name} to the database", "Give it a value")
-        return lambda: self._read_inserted(rows, sets)
 
     def _complete(self, table: Table, parameters: Parameters, inline: Mapping[str, Any]) -> None:
         for key, value in inline.items():
@@ -207,27 +220,23 @@ class Writes:
 
     # --- updates and deletes ------------------------------------------------------------------------------------------
 
-    def _change_by_key(
-        self, statement: Any, rows: Rows, sets: Sequence[Parameters], binds: Sequence[str]
-    ) -> Callable[[], None] | None:
-        table = rows.table
-        keys = self._load_keys(rows, sets, binds)
-        for parameters, key in zip(sets, keys, strict=True):
-            before = rows.known.get(key)
-            if key is not None:
-                parameters.update(zip(binds, (key,) if table.key_name else key, strict=True))
-            after = self._updated(table, parameters, before) if statement.is_update else None
-            if before is not None:
-                self._note(rows, key, before, after)
-        return None
-
-    def _load_keys(self, rows: Rows, sets: Sequence[Parameters], binds: Sequence[str]) -> list[Any]:
-        table = rows.table
-        given = [each[binds[0]] if table.key_name else tuple(each[name] for name in binds) for each in sets]
+    def _change_by_key(self, write: Write, binds: Sequence[str]) -> None:
+        rows, table = write.rows, write.rows.table
+        given = [each[binds[0]] if table.key_name else tuple(each[name] for name in binds) for each in write.sets]
         keys = list(map(table.key_from, given))
         if missing := [key for key in keys if key is not None and key not in rows.known]:
             self._run.guarded(lambda: self._workspace.load(rows, missing))
-        return keys
+
+        current = {key: rows.known.get(key) for key in keys}
+        for parameters, key in zip(write.sets, keys, strict=True):
+            before = current[key]
+            if key is not None:
+                parameters.update(zip(binds, (key,) if table.key_name else key, strict=True))
+            after = self._updated(table, parameters, before) if write.statement.is_update else None
+            if before is not None:
+                write.changes.append((rows, key, before, after))
+                current[key] = after
+        write.is_predicted = len(write.changes) == len(write.sets)
 
     def _updated(self, table: Table, parameters: Parameters, before: Stored | None) -> Stored | None:
         after = (before or {}) | self._convert(table, parameters)
@@ -240,7 +249,7 @@ class Writes:
                 is_due = field.column.key not in parameters
             if is_due:
                 after[name] = table.stores[name](make(self._state))
-            parameters[field.column.key] = _shown(field, after[name])
+            parameters[field.column.key] = field.shown(after[name])
 
         if before is not None and table.key_of(after) != table.key_of(before):
             table.refuse_key()
@@ -253,7 +262,7 @@ class Writes:
         sets: Sequence[Parameters],
         inline: Mapping[str, Any],
         read: Callable[..., Any],
-    ) -> Callable[[], None] | None:
+    ) -> Callable[[], None]:
         table = rows.table
         if statement.is_update and not table.has_key:
             refuse(f"updates {table.name}, which has no primary key", "Delete and insert the rows, or add a key")
@@ -287,10 +296,6 @@ class Writes:
             table.refuse_key()
         for key, before in earlier.items():
             self._note_read(rows, before, later.get(key))
-
-
-def _shown(field: Field, stored: Any) -> Any:
-    return stored if stored is None or field.codec.show is None else field.codec.show(stored)
 
 
 def _inline_values(statement: Any, table: Table) -> dict[str, Any]:

@@ -28,8 +28,9 @@ from totalorder.service.log import LOG, log_failure
 from totalorder.service.program import Program
 from totalorder.service.rows.catalog import EXACT_VALUES, Constraints, SchemaBehind, needs_exact_values
 from totalorder.service.rows.tables import Stored, Table
-from totalorder.service.rows.violations import is_violation, refused
+from totalorder.service.rows.violations import constraint_of, is_violation, refused
 from totalorder.service.rows.workspace import Workspace
+from totalorder.service.rows.writer import Misjudged
 from totalorder.service.worker.chore import MustWait, NeedsRelease
 from totalorder.service.worker.chores import Chores
 from totalorder.service.worker.database import Database
@@ -198,7 +199,8 @@ class Applier:
             if self._needs_exact_values:
                 connection.exec_driver_sql(EXACT_VALUES)
 
-            workspace = Workspace(connection, self._constraints, self._database.own.all)
+            own, doubted = self._database.own.all, self._program.doubted
+            workspace = Workspace(connection, self._constraints, own, doubted, is_alone=len(events) == 1)
             next_tick_ms = None if self._chores.next_tick is None else self._chores.next_tick.time_ms
             batch = MessageBatch(self._program, workspace, events, facts, self._limits.timers, next_tick_ms)
             database_errors: tuple[type[Exception], ...] = (*self._store.failures, StoreUnavailable, CommitUnknown)
@@ -273,7 +275,9 @@ class Applier:
 
     def _recover(self, error: Exception, events: EventBatch[Event], attempts: _Attempts) -> bool:
         """Prepare the next attempt. Returns False if the subscriber must end instead."""
-        if isinstance(error, StartAgain):
+        if isinstance(error, Misjudged):
+            self._program.doubted.add(error.constraint)
+        if isinstance(error, StartAgain | Misjudged):
             return True
         if not is_violation(error):
             self._schema_due_at = 0.0
@@ -302,7 +306,7 @@ class Applier:
         """Make the next batch smaller if the first event may be innocent. Returns whether it has."""
         if isinstance(error, EventFailed):
             self._limits.events = max(error.index, 1)
-            return error.index > 0
+            return size > 1  # only an event that is alone relies on no assumption
         if size == 1 or isinstance(error, SchemaBehind | MustWait) or cause_of(error) in _OUTAGES:
             return False
         self._limits.events = size // 2
@@ -330,6 +334,7 @@ class Applier:
         self._gate.note_doubt(self._gate.failure_at(events))
         attempts.is_local = not self._gate.is_shared()
         attempts.refusals.append(refused(error))
+        self._program.doubted.add(constraint_of(error))
 
     def _wait(self, error: Exception, failures: int) -> bool:
         """Report a failure, and wait until the next attempt. Returns False if the subscriber has stopped."""

@@ -1,0 +1,185 @@
+"""The rows and groups that one transaction has loaded. Nothing is kept between transactions."""
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import lru_cache
+from itertools import filterfalse
+from operator import itemgetter
+from typing import Any
+
+from sqlalchemy import Connection
+from sqlalchemy.exc import DataError
+
+from totalorder.service.rows import statements
+from totalorder.service.rows.catalog import Constraints
+from totalorder.service.rows.groups import Groups, Members, Totals
+from totalorder.service.rows.tables import Stored, Table
+
+MAX_BYTES = 16 << 20
+"""Of the large values in the loaded rows. A character counts as a byte."""
+MAX_GROUP_ROWS = 200
+"""A query of a larger group is a statement."""
+MAX_GROUPED_ROWS = 50_000
+"""In all groups of a transaction."""
+_SMALL_CHARS = 1_000
+_FIRST_STEP = 32
+_GROWTH = 8
+
+
+class Rows:
+    """The part of a workspace for one table."""
+
+    __slots__ = ("constraints", "groups", "known", "merged", "table")
+
+    def __init__(self, table: Table, constraints: Constraints) -> None:
+        self.table = table
+        self.constraints = constraints
+        self.known: dict[Any, Stored | None] = {}
+        """The current row of each key that was loaded or changed, or None if there is none."""
+        self.merged: dict[Any, Stored | None] = {}
+        """For each key with a merged change, a row if the database has one, and otherwise None."""
+        self.groups: dict[object, Groups] = {}
+        """By the constraint or the query that uses them."""
+
+    def set(self, key: Any, before: Stored | None, after: Stored | None) -> None:
+        """Replace the current row of a key."""
+        self.known[key] = after
+        for groups in self.groups.values():
+            groups.move(key, before, after)
+
+    def note_written(self) -> None:
+        """Note that the database has the current rows."""
+        self.merged.clear()
+        for groups in self.groups.values():
+            groups.note_written()
+
+    def forget(self, key: Any) -> None:
+        """Note that only the database knows what has become of a key."""
+        self.known.pop(key, None)
+        self.groups.clear()
+
+
+Change = tuple[Rows, Any, Stored | None, Stored | None]
+"""A key, and its row before and after an event."""
+Lookup = Rows | Groups
+
+
+class Loader:
+    """Its methods may raise the database's error."""
+
+    def __init__(self, connection: Callable[[], Connection]) -> None:
+        self._connection = connection
+        self._bytes = 0
+        self._grouped = 0
+
+    @property
+    def is_full(self) -> bool:
+        """Whether the loaded rows have MAX_BYTES."""
+        return self._bytes >= MAX_BYTES
+
+    def load(self, rows: Rows, keys: Iterable[Any]) -> None:
+        """Make the keys known."""
+        table, known = rows.table, rows.known
+        missing = dict.fromkeys(filterfalse(known.__contains__, keys))
+        known.update(missing)
+        try:
+            if possible := _possible(table, list(missing)):
+                self.remember(rows, statements.load(self._connection(), table, possible))
+        except BaseException:
+            for key in missing:
+                del known[key]
+            raise
+
+    def preload(self, rows: Rows, keys: Iterable[Any]) -> None:
+        """Make the first keys known, with up to half of MAX_BYTES. The rest is for the rows that handlers miss.
+
+        Rows that may be large are loaded in growing steps, each of which gives an estimate for the next.
+        """
+        if not _large_names(rows.table):
+            self.load(rows, keys)
+            return
+
+        missing = list(dict.fromkeys(filterfalse(rows.known.__contains__, keys)))
+        limit = min(self._bytes + MAX_BYTES // 2, MAX_BYTES)
+        step = _FIRST_STEP
+        while missing and (before := self._bytes) < limit:
+            self.load(rows, missing[:step])
+            del missing[:step]
+            fitting = step * (limit - self._bytes) // max(self._bytes - before, 1)
+            step = min(step * _GROWTH, fitting + 1)
+
+    def remember(self, rows: Rows, found: Sequence[Stored]) -> list[Any]:
+        """Make rows known that have no unwritten changes, and return their keys."""
+        keys = list(map(rows.table.key_of, found))
+        rows.known.update(zip(keys, found, strict=True))
+        for name in _large_names(rows.table):
+            self._bytes += sum(map(len, filter(None, map(itemgetter(name), found))))
+        return keys
+
+    def load_groups(self, rows: Rows, groups: Groups, values: Iterable[Any]) -> None:
+        """Make the groups with these values known, as far as the limits allow. Totals have no limit."""
+        missing = list(dict.fromkeys(filterfalse(groups.known.__contains__, values)))
+        if not missing:
+            return
+        if isinstance(groups, Totals):
+            found = statements.load_totals(self._connection(), groups.grouping, missing)
+            groups.known.update(dict.fromkeys(missing, groups.empty) | found)
+            return
+
+        assert isinstance(groups, Members), "there is no other kind"
+        for part in self._parts(missing):
+            self._load_members(rows, groups, part)
+
+    def _parts(self, values: list[Any]) -> Iterator[list[Any]]:
+        """Yield as many values at a time as would fit if all their groups were large."""
+        while values and (count := (MAX_GROUPED_ROWS - self._grouped) // MAX_GROUP_ROWS) > 0:
+            yield values[:count]
+            del values[:count]
+
+    def _load_members(self, rows: Rows, groups: Members, values: Sequence[Any]) -> None:
+        """The keys come first, so that a large group costs no rows."""
+        found = statements.load_keys(self._connection(), groups.grouping, values, MAX_GROUP_ROWS + 1)
+        self._grouped += sum(map(len, found.values()))
+        groups.known |= {value: None for value, keys in found.items() if len(keys) > MAX_GROUP_ROWS}
+        small = {value: found.get(value, []) for value in values if value not in groups.known}
+        try:
+            self.preload(rows, [key for keys in small.values() for key in keys])
+        except (LookupError, DataError):  # the model cannot read a row, which the query itself may not select
+            groups.known |= dict.fromkeys(small)
+            return
+
+        for value, keys in small.items():
+            if all(map(rows.known.__contains__, keys)):
+                groups.complete(value, [(key, rows.known[key]) for key in keys])
+
+    def forget(self, tables: Iterable[Rows]) -> None:
+        """Drop the rows and the groups of these tables, which must include all of the application's."""
+        self._bytes = 0
+        self._grouped = 0
+        for rows in tables:
+            rows.known.clear()
+            rows.groups.clear()
+
+
+@lru_cache(1_024)
+def _large_names(table: Table) -> list[str]:
+    """Return the attributes whose stored values may be large. Each is a text or bytes."""
+    sized = [field for field in table.fields if field.codec.kind in ("text", "binary", "json")]
+    lengths = {field.name: getattr(field.type, "length", None) for field in sized}
+    return [name for name, length in lengths.items() if length is None or length > _SMALL_CHARS]
+
+
+def _possible(table: Table, keys: list[Any]) -> list[Any]:
+    """Return the keys that the table can hold. The database might fail on the others, or match another row."""
+    if table.key_type is None:
+        return keys  # they are the results of `key_from`
+    if not keys:
+        return keys
+
+    if table.key_type is int:
+        extremes = [min(keys), max(keys)]
+    else:
+        joined = "".join(keys)
+        extremes = [max(keys, key=len)] if joined.isascii() and "\0" not in joined else keys
+    if all(table.key_from(key) is not None for key in extremes):
+        return keys
+    return [key for key in keys if table.key_from(key) is not None]

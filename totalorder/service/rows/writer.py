@@ -1,0 +1,316 @@
+"""The changes of one transaction that are not written yet.
+
+The current event's changes are *staged*: memory shows them, and they can be taken back. When they are kept, they are
+normally *merged*: a row is written once, however many events have changed it, and parents come first. That would hide
+a step from a constraint or a trigger. So unless memory has proved that the database would accept them, an event's
+changes are `_Step`s, which are written one by one, in order.
+
+Steps are written first. A merged write has the row's newest values, so it never undoes one.
+"""
+
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import contextmanager, nullcontext
+from enum import IntEnum
+from itertools import groupby
+from typing import Any, NamedTuple
+
+from sqlalchemy import Connection
+
+from totalorder.service.rows import statements
+from totalorder.service.rows.groups import Grouping, Groups, Members, Totals
+from totalorder.service.rows.loaded import Change, Rows
+from totalorder.service.rows.tables import Stored, Table
+
+_MIN_EARLY_ROWS = 500
+_STAY_IN_ORDER = 32
+"""For how many events after a step the proved changes are steps too. Each switch would need a flush."""
+Assumed = dict[tuple[str, Grouping], set[tuple[Any, int]]]
+"""By the name of a constraint, values and the number of rows that the database is assumed to have with each."""
+
+
+class Need(IntEnum):
+    """What the database must see of a change."""
+
+    NOTHING = 0
+    PARENTS_FIRST = 1
+    """Memory has proved that it is valid."""
+    ROW = 2
+    """A CHECK may refuse it, whenever it is written."""
+    ORDER = 3
+
+
+class Misjudged(Exception):
+    """An assumption about the database was wrong. The transaction must roll back."""
+
+    def __init__(self, constraint: str) -> None:
+        super().__init__(constraint)
+        self.constraint = constraint
+
+
+class _Step(NamedTuple):
+    table: Table
+    action: str
+    names: tuple[str, ...]
+    row: Stored
+
+
+class _Write(NamedTuple):
+    table: Table
+    action: str
+    rows: list[Stored]
+
+
+class Writer:
+    """Any method that uses the connection may raise its error, or Misjudged. The transaction must then roll back.
+
+    Attributes:
+        by_name: The application's tables. `by_table` also has the service's.
+        need: What the database must see of the staged changes.
+        must_commit: Whether the transaction must end after the current event.
+        assumed: It is checked before the next write.
+        why_slow: How and why the current event has needed the database, for the log.
+    """
+
+    def __init__(self, connection: Connection, own: Iterable[Rows]) -> None:
+        self._connection = connection
+        self._early: Future[None] | None = None
+        """A write in another thread, which has the connection until it ends."""
+        self._thread: ThreadPoolExecutor | None = None
+        self._own = list(own)
+        self.by_table = {rows.table: rows for rows in self._own}
+        self.by_name: dict[str, Rows] = {}
+
+        self.staged: list[Change] = []
+        self.need = Need.NOTHING
+        self._unseen: list[Change] = []
+        """The staged inserts whose keys may be taken."""
+        self.must_commit = False
+        self.assumed: Assumed = defaultdict(set)
+        self.why_slow = ""
+        self._has_proved = False
+        """Whether a merged change relies on a proof."""
+        self._steps: list[_Step] = []
+        self._stepped: set[str] = set()
+        """The names of the tables that have steps."""
+        self._stays_in_order = 0
+
+    @property
+    def connection(self) -> Connection:
+        """The transaction's connection, once an early write has ended."""
+        self._await_early()
+        return self._connection
+
+    def _await_early(self) -> None:
+        if self._early is not None:
+            self._early.result()
+            self._early = None
+
+    def close(self) -> None:
+        """Wait until no other thread uses the connection."""
+        if self._thread is not None:
+            self._thread.shutdown()
+
+    # --- the staged changes -------------------------------------------------------------------------------------------
+
+    @contextmanager
+    def _before_event(self) -> Iterator[None]:
+        """Hide the staged changes during a block."""
+        staged, self.staged = self.staged, []
+        for rows, key, before, after in reversed(staged):
+            rows.set(key, after, before)
+        try:
+            yield
+        finally:
+            self.staged = staged
+            for rows, key, before, after in staged:
+                rows.set(key, before, after)
+
+    def unstage(self, count: int = 0, need: Need = Need.PARENTS_FIRST) -> None:
+        """Take back all but the first staged changes, which have at most this need."""
+        while len(self.staged) > count:
+            rows, key, before, after = change = self.staged.pop()
+            rows.set(key, after, before)
+            if self._is_unseen(change):
+                del rows.known[key]
+        if count:
+            self.need = min(self.need, need)
+        else:
+            self.need = Need.NOTHING
+            self._unseen.clear()
+
+    def _is_unseen(self, change: Change) -> bool:
+        return any(change is each for each in self._unseen)
+
+    def follow(self, rows: Rows, owner: object, grouping: Grouping) -> Groups:
+        """Return new groups, which follow the table's changes from now on."""
+        groups = Members(grouping) if grouping.summed is None else Totals(grouping)
+        with self._before_event():
+            self.flush_tables([rows.table.name])
+            rows.groups[owner] = groups
+        return groups
+
+    def keep(self, count: int | None = None) -> None:
+        """Keep the first staged changes, or all."""
+        changes = self.staged[:count]
+        if self.need is Need.ORDER or (self.need and self._stays_in_order):
+            self._keep_in_order(changes)
+        else:
+            self._has_proved |= self.need > Need.NOTHING
+            for rows, key, before, _ in changes:
+                rows.merged.setdefault(key, before)
+            del self.staged[:count]
+        if not self.staged:
+            self.unstage()
+
+    def _keep_in_order(self, changes: Sequence[Change]) -> None:
+        is_unproved = self.need is Need.ORDER
+        self._stays_in_order = _STAY_IN_ORDER if is_unproved else self._stays_in_order - 1
+        has_effects = is_unproved and any(rows.constraints.reaches_others(after) for rows, _, _, after in changes)
+        if has_effects or self._has_proved:
+            self.flush_models()
+
+        del self.staged[: len(changes)]
+        for change in changes:
+            rows, key, before, after = change
+            step = _step(rows.table, before, after)
+            own = rows.constraints
+            is_checked = not own.checked_names.isdisjoint(step.names) if before and after else own.is_checked
+            if is_checked or (has_effects and rows not in self._own) or self._is_unseen(change):
+                self._steps.append(step)
+                self._stepped.add(rows.table.name)
+                self.must_commit |= is_unproved and own.is_deferred
+                if after is None:
+                    rows.merged.pop(key, None)
+            else:
+                rows.merged.setdefault(key, before)
+
+        if has_effects:
+            self.flush_models()
+            self.forget_models()
+
+    def forget_models(self) -> None:
+        """Drop the application's loaded rows, to make room or because the database has changed them. Flush first."""
+        raise NotImplementedError
+
+    # --- writing ------------------------------------------------------------------------------------------------------
+
+    def flush(self) -> None:
+        """Write all kept changes."""
+        self.flush_models()
+        _write(self.connection, {}, self._take(self._own))
+
+    def flush_models(self) -> None:
+        """Write the kept changes of the application's tables."""
+        self.flush_tables(self.by_name)
+        self.check_assumed()
+        self._has_proved = False
+
+    def check_assumed(self) -> None:
+        """Raise Misjudged if an assumption is wrong."""
+        if self.assumed:
+            _write(self.connection, self._take_assumed(), [])
+
+    def flush_tables(self, names: Collection[str]) -> None:
+        """Write the kept changes that a query of these tables must see."""
+        chosen = [rows for rows in map(self.by_name.__getitem__, names) if rows.merged]
+        if chosen or not self._stepped.isdisjoint(names):
+            with self._before_event():
+                self.check_assumed()
+                chosen = self._with_prerequisites([*chosen, *map(self.by_name.__getitem__, self._stepped)])
+                self._write_steps()
+                _write(self.connection, {}, self._take(chosen))
+        self._await_early()
+
+    def _with_prerequisites(self, chosen: list[Rows]) -> list[Rows]:
+        """Add the tables with new parents. A deleted parent needs the changes of its children, so it adds all."""
+        for rows in chosen if self._has_proved else ():  # the list grows
+            chosen += [each for each in self._parents_of(rows) if each not in chosen and None in each.merged.values()]
+            if rows.constraints.is_referenced and _has_deletions(rows):
+                chosen += [each for each in self.by_name.values() if each not in chosen]
+        return sorted(set(chosen), key=lambda rows: (rows.table.order, rows.table.name))
+
+    def _parents_of(self, rows: Rows) -> list[Rows]:
+        keys = rows.constraints.provable.parents if rows.constraints.provable else ()
+        return [self.by_table[key.parent] for key in keys if key.parent is not None and key.parent is not rows.table]
+
+    def _write_steps(self) -> None:
+        steps, self._steps = self._steps, []
+        self._stepped.clear()
+        runs = [(kind, [step.row for step in run]) for kind, run in groupby(steps, lambda step: step[:3])]
+        with statements.pipeline(self.connection) if len(runs) > 1 else nullcontext():
+            for (table, action, names), rows in runs:
+                statements.write(self.connection, table, action, names, rows, in_order=True)
+
+    def _take(self, tables: Iterable[Rows]) -> list[_Write]:
+        """Return the merged writes of tables whose parents come first. They then count as written."""
+        writes: list[_Write] = []
+        last: list[_Write] = []
+        for rows in tables:
+            inserted, updated, deleted = [], [], []
+            for key, before in rows.merged.items():
+                if (after := rows.known[key]) is None:
+                    if before is not None:
+                        deleted.append(before)
+                elif before is None:
+                    inserted.append(after)
+                elif rows.table.value_names:
+                    updated.append(after)
+            rows.note_written()
+
+            (last if rows.constraints.is_referenced else writes).append(_Write(rows.table, "delete", deleted))
+            writes += _Write(rows.table, "update", updated), _Write(rows.table, "insert", inserted)
+        return [write for write in (*writes, *reversed(last)) if write.rows]
+
+    def _take_assumed(self) -> Assumed:
+        assumed, self.assumed = self.assumed, defaultdict(set)
+        return assumed
+
+    def write_early(self) -> None:
+        """Between events, start to write a table with many new rows, so that PostgreSQL works during the next ones."""
+        if self._connection.dialect.name != "postgresql" or (self._early is not None and not self._early.done()):
+            return
+        new = {rows: list(rows.merged.values()).count(None) for rows in self.by_table.values()}
+        rows = max(new, key=new.__getitem__)
+        if new[rows] < _MIN_EARLY_ROWS or rows.table.name in self._stepped or (self._steps and self._has_proved):
+            return
+
+        connection = self.connection
+        self._thread = self._thread or ThreadPoolExecutor(1, "totalorder-writer")
+        writes = self._take(self._with_prerequisites([rows]))
+        self._early = self._thread.submit(_write, connection, self._take_assumed(), writes)
+
+    def _drop_unwritten(self, tables: Iterable[Rows]) -> None:
+        self.staged.clear()
+        self.unstage()
+        self._steps.clear()
+        self._stepped.clear()
+        for rows in tables:
+            rows.merged.clear()
+
+
+def _write(connection: Connection, assumed: Assumed, writes: Iterable[_Write]) -> None:
+    for (constraint, grouping), pairs in assumed.items():
+        found = statements.load_totals(connection, grouping, [value for value, _ in pairs])
+        if any(count != (found[value][0] if value in found else 0) for value, count in pairs):
+            raise Misjudged(constraint)
+
+    for table, action, rows in writes:
+        names = table.value_names if action == "update" else ()
+        statements.write(connection, table, action, names, rows, in_order=False)
+
+
+def _has_deletions(rows: Rows) -> bool:
+    return None in map(rows.known.__getitem__, rows.merged)
+
+
+def _step(table: Table, before: Stored | None, after: Stored | None) -> _Step:
+    if after is None:
+        assert before is not None, "a change has a row"
+        return _Step(table, "delete", (), before)
+    if before is None:
+        return _Step(table, "insert", (), after)
+    # SQLAlchemy would call the model's own `onupdate` for a column that the statement omits.
+    names = tuple(name for name in table.value_names if after[name] != before[name] or name in table.updates)
+    return _Step(table, "update", names, after)
