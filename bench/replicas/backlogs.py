@@ -4,6 +4,7 @@ import json
 import random
 from collections.abc import Iterator
 from dataclasses import dataclass
+from typing import Any
 
 from totalorder.bench.harness.deployment import Deployment
 from totalorder.bench.harness.load import fast_producer, flush
@@ -14,7 +15,13 @@ FUNDS = 10**8
 _OVERDRAFT = 10**9 - 1
 _SPECIAL_EVERY = 100
 """Of this many transfers, one is an overdraft and one repeats an earlier id."""
-_FLUSH_EVERY, _FLUSH_S = 100_000, 300.0
+LIMIT = FUNDS + 600
+"""What an account may receive in all, if the bank has a limit."""
+OLD_GROUP, OLD_AMOUNT = 10, 50
+"""How many of the `old_rows` each account has received, and their amount."""
+_FLUSH_EVERY, FLUSH_S = 100_000, 300.0
+Tables = dict[str, set[tuple[Any, ...]]]
+"""The rows of some queries."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -27,6 +34,9 @@ class Backlog:
         events: The number of deposits and transfers together.
         is_hot: Whether the first account is the source or the target of every transfer.
         has_transfers: If not, the payments after the first deposits are deposits too.
+        has_references: Whether it is for the constrained bank, whose payments have a unique reference.
+        has_violations: Whether one transfer in a hundred repeats an earlier reference under a new id.
+        old_rows: The payments that the database has at the start.
     """
 
     prefix: str
@@ -34,19 +44,24 @@ class Backlog:
     events: int
     is_hot: bool = False
     has_transfers: bool = True
+    has_references: bool = False
+    has_violations: bool = False
+    old_rows: int = 0
 
     @property
     def topics(self) -> tuple[str, str]:
         """The topics of the deposits and of the transfers."""
         return f"{self.prefix}deposits", f"{self.prefix}transfers"
 
-    @property
-    def last_id(self) -> str:
-        """The id of the last payment. It repeats no other."""
-        return _id_of(self.events - 1)
-
     def payments(self) -> Iterator[Payment]:
         """Yields the same payments on every call, in their total order."""
+        rng = random.Random(2)
+        for number, payment in enumerate(self._payments()):
+            is_repeat = self.has_violations and "source" in payment and number % _SPECIAL_EVERY == _SPECIAL_EVERY // 4
+            reference = f"reference{rng.randrange(number) if is_repeat else number:08}"
+            yield payment | {"reference": reference} if self.has_references else payment
+
+    def _payments(self) -> Iterator[Payment]:
         for number in range(self.accounts):
             yield {"id": _id_of(number), "target": f"account{number}", "amount": FUNDS}
 
@@ -74,10 +89,10 @@ class Backlog:
             topic = transfers if "source" in payment else deposits
             producer.produce(topic, json.dumps(payment).encode(), key=payment["target"])
             if count in (self.accounts, self.events):  # The first wait orders all deposits before all transfers.
-                flush(producer, _FLUSH_S)
+                flush(producer, FLUSH_S)
                 deployment.wait_until_stamped()
             elif count % _FLUSH_EVERY == 0:
-                flush(producer, _FLUSH_S)
+                flush(producer, FLUSH_S)
 
 
 def _id_of(number: int) -> str:

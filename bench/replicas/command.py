@@ -68,14 +68,14 @@ def _parts(request: Request) -> Sequence[str]:
 
 def _prepare(deployment: Deployment, contenders: Sequence[Contender]) -> None:
     """Starts the job, and publishes each backlog once."""
-    backlogs = list(dict.fromkeys(contender.backlog for contender in contenders))
+    backlogs = {contender.backlog.prefix: contender.backlog for contender in contenders}.values()
     topics = [topic for backlog in backlogs for topic in backlog.topics]
     create_topics(deployment.servers, topics)
     create_topics(deployment.servers, ["bank.parked"], cleanup_policy="compact")
     job = Deployment(deployment.servers, deployment.processes, [*deployment.topics, *topics], 1, deployment.domain)
     job.start_job(*_JOB)
     for backlog in backlogs:
-        progress(f"Publishing {backlog.events:,} payments to {' and '.join(backlog.topics)}")
+        progress(f"Publishing {backlog.events:,} events to {' and '.join(backlog.topics)}")
         backlog.publish(deployment)
 
 

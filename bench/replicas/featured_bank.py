@@ -7,21 +7,14 @@ import totalorder as to
 from totalorder.bench.replicas.bank import DEPOSITS, TRANSFERS, pay
 from totalorder.bench.replicas.models import Account, Base, Deposit, Transfer
 from totalorder.bench.replicas.plan import Feature
+from totalorder.bench.replicas.workers import new_service
 
 FEATURE = Feature(environ["FEATURE"])
 OUTPUT = f"{environ['SERVICE']}.paid"
 _DAY = timedelta(days=1)
 
-ledger = to.Service(
-    environ["SERVICE"],
-    models=Base,
-    create_tables=True,
-    database=environ["DATABASE_URL"],
-    replica=environ["REPLICA"],
-    outputs=[OUTPUT] if FEATURE is Feature.OUTPUTS else [],
-    digests=FEATURE is not Feature.NO_DIGESTS,
-    domain=environ["DOMAIN"],
-    bootstrap_servers=environ["KAFKA_SERVERS"],
+ledger = new_service(
+    Base, outputs=[OUTPUT] if FEATURE is Feature.OUTPUTS else [], digests=FEATURE is not Feature.NO_DIGESTS
 )
 
 

@@ -4,18 +4,22 @@ It reads the deposits to their end before the transfers, which gives a backlog's
 """
 
 import signal
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from os import environ
 from typing import Any
 
 import psycopg
 from confluent_kafka import OFFSET_BEGINNING, Consumer, TopicPartition
 
+from totalorder.bench.replicas import constrained_models
 from totalorder.bench.replicas.models import SCHEMA, Deposit, Transfer
 
+PARSERS = {"deposits": Deposit.model_validate_json, "transfers": Transfer.model_validate_json}
+_TRANSFERS = Transfer, constrained_models.Transfer
 _POLL_S, _TIMEOUT_S = 0.05, 60.0
-_OFFSETS = "CREATE TABLE offsets (topic text PRIMARY KEY, next_offset bigint NOT NULL)"
+OFFSETS = "CREATE TABLE offsets (topic text PRIMARY KEY, next_offset bigint NOT NULL)"
 _LOAD_IDS = "SELECT id FROM payments WHERE id = ANY(%b::text[])"
+_LOAD_REFERENCES = "SELECT reference FROM payments WHERE reference = ANY(%b::text[])"
 _LOAD_BALANCES = "SELECT name, balance FROM accounts WHERE name = ANY(%b::text[])"
 _SAVE_BALANCES = """
 INSERT INTO accounts SELECT * FROM unnest(%b::text[], %b::bigint[])
@@ -30,21 +34,22 @@ def main() -> None:
     """Applies both topics to a new database. The settings come from the environment."""
     # A plan that was prepared while the tables were small would scan them.
     connection = psycopg.connect(environ["DATABASE_URL"].replace("+psycopg", ""), prepare_threshold=None)
-    connection.execute(SCHEMA + _OFFSETS)
+    is_constrained = bool(environ["FEATURE"])
+    connection.execute(OFFSETS if is_constrained else SCHEMA + OFFSETS)  # The other schema exists.
     connection.execute("SET enable_seqscan = off")  # The statistics lag while the tables grow.
     connection.commit()
 
-    for topic, offset, payments in batches(int(environ["BATCH_LIMIT"])):
-        _apply(connection, payments)
+    apply, parsers = (_apply_constrained, constrained_models.PARSERS) if is_constrained else (_apply, PARSERS)
+    for topic, offset, payments in batches(int(environ["BATCH_LIMIT"]), parsers):
+        apply(connection, payments)
         connection.execute(_SAVE_OFFSET, [topic, offset])
         connection.commit()
     connection.close()
     signal.pause()  # The benchmark ends it, like a service.
 
 
-def batches(size: int) -> Iterator[tuple[str, int, list[Deposit]]]:
-    """Yields the payments of both topics, each batch with its topic and the offset after it."""
-    prefix = environ["TOPIC_PREFIX"]
+def batches(size: int, parsers: Mapping[str, Callable[[bytes], Any]]) -> Iterator[tuple[str, int, list[Any]]]:
+    """Yields the events of one topic after the other, each batch with its topic and the offset after it."""
     settings = {
         "bootstrap.servers": environ["KAFKA_SERVERS"],
         "group.id": environ["REPLICA"],
@@ -53,7 +58,8 @@ def batches(size: int) -> Iterator[tuple[str, int, list[Deposit]]]:
         "fetch.wait.max.ms": 10,  # Otherwise the last fetch of deposits delays the first one of transfers.
     }
     consumer = Consumer(settings)
-    for topic, kind in ((f"{prefix}deposits", Deposit), (f"{prefix}transfers", Transfer)):
+    for name, parse in parsers.items():
+        topic = environ["TOPIC_PREFIX"] + name
         partition = TopicPartition(topic, 0, OFFSET_BEGINNING)
         offset, end = consumer.get_watermark_offsets(partition, _TIMEOUT_S)
         consumer.assign([partition])
@@ -61,7 +67,7 @@ def batches(size: int) -> Iterator[tuple[str, int, list[Deposit]]]:
             records: list[Any] = consumer.consume(min(size, end - offset), _POLL_S)
             if records:
                 offset = records[-1].offset() + 1
-                yield topic, offset, [kind.model_validate_json(record.value()) for record in records]
+                yield topic, offset, [parse(record.value()) for record in records]
     consumer.close()
 
 
@@ -82,8 +88,29 @@ def _apply(connection: psycopg.Connection[Any], payments: Sequence[Deposit]) -> 
             copy.write_row(row)
 
 
+def _apply_constrained(connection: psycopg.Connection[Any], payments: Sequence[Any]) -> None:
+    names = {name for payment in payments for name in (payment.target, getattr(payment, "source", payment.target))}
+    known = {row[0] for row in connection.execute(_LOAD_IDS, [[payment.id for payment in payments]])}
+    taken = {row[0] for row in connection.execute(_LOAD_REFERENCES, [[payment.reference for payment in payments]])}
+    balances: dict[str, int] = dict(connection.execute(_LOAD_BALANCES, [list(names)]).fetchall())
+
+    rows = []
+    for payment in payments:
+        if payment.id not in known and payment.reference not in taken:
+            known.add(payment.id)
+            taken.add(payment.reference)
+            status = "accepted" if _book(payment, balances) else "rejected"
+            source = getattr(payment, "source", None)
+            rows.append((payment.id, status, payment.reference, source, payment.target, payment.amount))
+
+    connection.execute(_SAVE_BALANCES, [list(balances), list(balances.values())])
+    with connection.cursor().copy("COPY payments FROM STDIN") as copy:
+        for row in rows:
+            copy.write_row(row)
+
+
 def _book(payment: Deposit, balances: dict[str, int]) -> bool:
-    if isinstance(payment, Transfer):
+    if isinstance(payment, _TRANSFERS):
         if balances.get(payment.source, 0) < payment.amount:
             return False
         balances[payment.source] -= payment.amount

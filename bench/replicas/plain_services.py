@@ -11,6 +11,7 @@ from psycopg import AsyncConnection
 from sqlalchemy import select
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
+from totalorder.bench.replicas import constrained_models
 from totalorder.bench.replicas.models import Account, Outcome, Transfer
 
 _URL = environ["DATABASE_URL"]
@@ -48,6 +49,7 @@ async def _connected(_app: FastAPI) -> AsyncIterator[None]:
 
 
 orm = FastAPI()
+constrained = FastAPI()
 sql = FastAPI(lifespan=_connected)
 
 
@@ -78,6 +80,15 @@ def _book(session: AsyncSession, payment: Transfer, accounts: dict[str, Account]
     return True
 
 
+@constrained.post("/transfers")
+async def transfer_with_constraints(payment: constrained_models.Transfer) -> object:
+    account = constrained_models.Account
+    async with AsyncSession(_engine, expire_on_commit=False) as session, session.begin():
+        both = select(account).where(account.name.in_([payment.source, payment.target]))
+        _locked = (await session.scalars(both.order_by(account.name).with_for_update())).all()  # `get` finds them
+        return await session.run_sync(lambda own: constrained_models.pay(payment, own, list))
+
+
 @sql.post("/transfers")
 async def transfer_with_sql(payment: Transfer) -> object:
     connection = await _idle.get()
@@ -92,6 +103,7 @@ async def transfer_with_sql(payment: Transfer) -> object:
 
 
 @orm.get("/ready")
+@constrained.get("/ready")
 @sql.get("/ready")
 async def get_readiness() -> object:
     return {"ready": True}

@@ -5,13 +5,17 @@ from enum import StrEnum
 from typing import Any
 
 from totalorder.bench.harness.outcome import Size
-from totalorder.bench.replicas.backlogs import Backlog
+from totalorder.bench.replicas.backlogs import OLD_GROUP, Backlog
+from totalorder.bench.replicas.market_backlog import MarketBacklog
 
 DEFAULT_PARTS = (
     "backlog",
     "bulk",
     "hot",
     "related",
+    "constraints",
+    "queries",
+    "requests",
     "http",
     "deploy",
     "latency",
@@ -20,7 +24,7 @@ DEFAULT_PARTS = (
     "outputs",
     "compare",
 )
-PARTS = (*DEFAULT_PARTS, "memory", "quix", "against")
+PARTS = (*DEFAULT_PARTS, "memory", "rows", "quix", "against")
 
 
 class Program(StrEnum):
@@ -38,7 +42,7 @@ class Program(StrEnum):
 
 
 class Feature(StrEnum):
-    """What featured_bank.py does besides its payments."""
+    """What featured_bank.py does besides its payments, or the variant of the constrained bank."""
 
     NONE = "no feature"
     NO_DIGESTS = "no digests"
@@ -47,6 +51,10 @@ class Feature(StrEnum):
     NEW_TIMERS = "new timers"
     DUE_TIMERS = "due timers"
     COMPARISON = "comparison"
+    CONSTRAINTS = "constraints"
+    CASCADES = "cascades"
+    DEFERRED = "deferred keys"
+    LIMIT = "limit"
 
 
 @dataclass(frozen=True)
@@ -57,15 +65,22 @@ class Contender:
     """
 
     program: Program
-    backlog: Backlog
+    backlog: Backlog | MarketBacklog
     clients: int = 0
     feature: Feature | None = None
     peer: str = ""
 
     def __str__(self) -> str:
         load = f"clients: {self.clients}" if self.clients else self.backlog.prefix.rstrip(".") or "short"
+        feature = f", {self.feature}" if self.feature else ""
         peer = self.peer and f", a peer of release {self.peer}"
-        return f"{self.program} ({self.feature or load}{peer})"
+        return f"{self.program} ({load}{feature}{peer})"
+
+    @property
+    def bank(self) -> Backlog:
+        """The backlog of a contender that is a bank."""
+        assert isinstance(self.backlog, Backlog), "only a bank has this trial"
+        return self.backlog
 
 
 @dataclass(frozen=True)
@@ -97,9 +112,11 @@ class Plan:
         events: The payments in a backlog.
         handler_events: The same for the bank on `run`, which is slow.
         memory_events: The same for the smaller backlog of the part memory. The other has ten times as many.
+        query_events: The same for the contenders of an ORM consumer.
         few: The usual number of accounts.
         many: The large number of accounts.
         idle_rows: The timers that are not due, and the rows that a comparison hashes.
+        old_rows: The larger table of the part rows. The other has a hundredth of that.
         due_timers: The timers whose lateness a trial measures.
     """
 
@@ -108,14 +125,16 @@ class Plan:
     events: int
     handler_events: int
     memory_events: int
+    query_events: int = 6_000
     few: int = 1_000
     many: int = 100_000
     idle_rows: int = 1_000_000
+    old_rows: int = 10_000_000
     due_timers: int = 150
 
     def rows(self) -> list[Row]:
         """Returns the rows of all parts."""
-        return [*self._backlog_rows(), *self._feature_rows(), *self._http_rows()]
+        return [*self._backlog_rows(), *self._schema_rows(), *self._feature_rows(), *self._http_rows()]
 
     @property
     def _uniform(self) -> Backlog:
@@ -142,7 +161,7 @@ class Plan:
             return Row(name, "bulk", title, service(backlog), Contender(Program.CONSUMER, backlog), must=0.5, goal=1)
 
         handler = Contender(Program.HANDLER, self._short)
-        few = replace(uniform, prefix="related.", events=3 * self.handler_events)
+        few = replace(uniform, prefix="related.", events=self.query_events)
         related = [Contender(program, few) for program in (Program.RELATED, Program.ORM_CONSUMER)]
         quix = Contender(Program.QUIX, deposits)
         earlier = Contender(Program.EARLIER, uniform)
@@ -164,6 +183,43 @@ class Plan:
             Row("memory", "memory", memory, service(large), service(small), 1.2, 1, figure="peak_mb"),
             Row("quix", "quix", "Backlog, deposits/s : Quix Streams", service(deposits), quix),
             Row("against", "against", "Backlog, payments/s : the other release", service(uniform), earlier, 0.9, 1),
+        ]
+
+    def _schema_rows(self) -> list[Row]:
+        payments = replace(self._uniform, prefix="constrained.", has_references=True)
+        bank = Contender(Program.SERVICE, payments, feature=Feature.CONSTRAINTS)
+        violations = replace(bank, backlog=replace(payments, prefix="violations.", has_violations=True))
+        constraints = {
+            "constrained": (
+                "the constrained bank : a bulk consumer",
+                bank,
+                replace(bank, program=Program.CONSUMER),
+                0.45,
+                0.8,
+            ),
+            "cascades": ("with cascades : without", replace(bank, feature=Feature.CASCADES), bank, 0.85, 1),
+            "deferred": ("with deferred keys : without", replace(bank, feature=Feature.DEFERRED), bank, 0.85, 1),
+            "violations": ("with 1% of violations : none", violations, bank, 0.7, 1),
+        }
+
+        sums = replace(payments, prefix="limit.", events=self.query_events)
+        limit = Contender(Program.SERVICE, sums, feature=Feature.LIMIT)
+        market = Contender(Program.SERVICE, MarketBacklog(prefix="market.", events=self.query_events))
+        orm = replace(market, program=Program.ORM_CONSUMER)
+        queries = {
+            "sum": ("a sum in each payment : an ORM consumer", limit, replace(limit, program=orm.program), 5, 12),
+            "market": ("the marketplace : an ORM consumer", market, orm, 3, 8),
+            "market-session": ("the same on a Session", replace(market, program=Program.RELATED), orm, 1.2, 2),
+        }
+
+        accounts = self.old_rows // 100 // OLD_GROUP
+        spread = replace(sums, prefix="rows.", accounts=accounts, events=4 * accounts)
+        large, small = (replace(limit, backlog=replace(spread, old_rows=self.old_rows // share)) for share in (1, 100))
+        title = f"Time for a payment with a sum: {self.old_rows:,} rows : {self.old_rows // 100:,}"
+        return [
+            *(Row(name, "constraints", f"Backlog, events/s: {it[0]}", *it[1:]) for name, it in constraints.items()),
+            *(Row(name, "queries", f"Backlog, events/s: {it[0]}", *it[1:]) for name, it in queries.items()),
+            Row("rows", "rows", title, large, small, 2, 1.2, "event_us"),
         ]
 
     def _feature_rows(self) -> list[Row]:
@@ -198,7 +254,33 @@ class Plan:
         handler = Contender(Program.HANDLER, self._short, clients=1)
         earlier = Contender(Program.EARLIER, replace(funds, prefix="earlier."), clients=64)
         one, two = (replace(service, backlog=replace(funds, prefix=f"peer{peer}."), peer=peer) for peer in "12")
+        busy, alone = (
+            Contender(
+                Program.SERVICE, replace(funds, prefix=f"clients{n}.", has_references=True), n, Feature.CONSTRAINTS
+            )
+            for n in (64, 1)
+        )
+        requests = "the constrained bank : a plain service with an ORM"
         return [
+            Row(
+                "requests",
+                "requests",
+                f"64 clients, payments/s: {requests}",
+                busy,
+                replace(busy, program=orm.program),
+                3,
+                6,
+            ),
+            Row(
+                "request",
+                "requests",
+                f"One client, median ms: {requests}",
+                alone,
+                replace(alone, program=orm.program),
+                4,
+                2,
+                "p50_ms",
+            ),
             Row("http-orm", "http", "64 clients, payments/s : a plain service with an ORM", service, orm, 2.5, 6),
             Row("http-sql", "http", "64 clients, payments/s : a plain service with one statement", service, sql),
             Row(
@@ -212,7 +294,7 @@ class Plan:
 _FULL = Plan(trials=3, seconds=5, events=200_000, handler_events=2_000, memory_events=1_000_000)
 _SMOKE = Plan(trials=1, seconds=2, events=12_000, handler_events=250, memory_events=11_000)
 PLANS = {
-    Size.SMOKE: replace(_SMOKE, few=100, many=6_000, idle_rows=5_000, due_timers=5),
+    Size.SMOKE: replace(_SMOKE, few=100, many=6_000, query_events=800, idle_rows=5_000, old_rows=200_000, due_timers=5),
     Size.QUICK: replace(_FULL, trials=1, memory_events=200_000),
     Size.FULL: _FULL,
 }

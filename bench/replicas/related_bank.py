@@ -1,17 +1,15 @@
 """A bank whose rules use relationships, on `Service` and as a plain consumer. The environment has its settings."""
 
-import signal
 from datetime import UTC, datetime
 from os import environ
 
-from sqlalchemy import BigInteger, ForeignKey, String, create_engine
+from sqlalchemy import BigInteger, ForeignKey, String
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, WriteOnlyMapped, mapped_column, relationship
 
-import totalorder as to
 from totalorder.bench.replicas.models import Deposit, Transfer
-from totalorder.bench.replicas.plain_consumer import batches
-
-COMMIT_EVERY = 100
+from totalorder.bench.replicas.plain_consumer import PARSERS
+from totalorder.bench.replicas.plan import Program
+from totalorder.bench.replicas.workers import consume, new_service, topic
 
 
 class Base(DeclarativeBase):
@@ -49,12 +47,6 @@ class Outcome(Base):
     created_at: Mapped[datetime] = mapped_column(default=lambda: datetime.now(UTC))
 
 
-class Offset(Base):
-    __tablename__ = "offsets"
-    topic: Mapped[str] = mapped_column(primary_key=True)
-    next_offset: Mapped[int]
-
-
 def deposit(payment: Deposit, session: Session) -> None:
     if session.get(Outcome, payment.id) is not None:
         return
@@ -82,32 +74,10 @@ def withdraw(payment: Transfer, session: Session) -> bool:
     return True
 
 
-def serve() -> None:
-    ledger = to.Service(
-        environ["SERVICE"],
-        models=Base,
-        create_tables=True,
-        database=environ["DATABASE_URL"],
-        replica=environ["REPLICA"],
-        domain=environ["DOMAIN"],
-        bootstrap_servers=environ["KAFKA_SERVERS"],
-    )
-    ledger.on(f"{environ['TOPIC_PREFIX']}deposits")(deposit)
-    ledger.on(f"{environ['TOPIC_PREFIX']}transfers")(transfer)
-    ledger.run()
-
-
-def consume() -> None:
-    engine = create_engine(environ["DATABASE_URL"])
-    Base.metadata.create_all(engine)
-    with Session(engine) as session:
-        for topic, offset, payments in batches(COMMIT_EVERY):
-            for payment in payments:
-                deposit(payment, session)
-            session.merge(Offset(topic=topic, next_offset=offset))
-            session.commit()
-    signal.pause()  # The benchmark ends it, like a service.
-
-
 if __name__ == "__main__":
-    (consume if environ["PROGRAM"] == "orm consumer" else serve)()
+    if environ["PROGRAM"] == Program.ORM_CONSUMER:
+        consume(Base, PARSERS, deposit)
+    ledger = new_service(Base)
+    ledger.on(topic("deposits"))(deposit)
+    ledger.on(topic("transfers"))(transfer)
+    ledger.run()

@@ -3,13 +3,12 @@
 import inspect
 import sys
 import time
-from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
-from functools import cache
 from http.client import HTTPConnection
-from itertools import chain, count
+from itertools import count
+from typing import Any
 
 import psycopg
 
@@ -20,43 +19,40 @@ from totalorder.bench.harness.outcome import Request
 from totalorder.bench.harness.topics import create_topics
 from totalorder.bench.harness.usage import peak_mb
 from totalorder.bench.replicas import features, quix, wrk
-from totalorder.bench.replicas.backlogs import FUNDS, Backlog
-from totalorder.bench.replicas.models import SCHEMA
+from totalorder.bench.replicas.backlogs import Tables
+from totalorder.bench.replicas.databases import Databases
+from totalorder.bench.replicas.market_backlog import MarketBacklog
 from totalorder.bench.replicas.plan import Contender, Feature, Plan, Program
-from totalorder.bench.services.bank import Payment, replay
+from totalorder.bench.replicas.replays import BALANCES, tables_after, tables_with
 from totalorder.bench.services.plan import Figures
 from totalorder.bench.services.stores import Stores, database_of
 from totalorder.errors import Error
 from totalorder.local.broker import HOST, free_port
 from totalorder.local.processes import Process
 
-Summary = tuple[dict[str, int], dict[str, int]]
-"""Each account's balance, and the number of payments with each status."""
 _BATCH_SIZE = inspect.signature(to.Service).parameters["batch_size"].default
 _WORKERS = {
-    Program.SERVICE: "totalorder.bench.replicas.bank",
-    Program.EARLIER: "totalorder.bench.replicas.bank",
-    Program.RELATED: "totalorder.bench.replicas.related_bank",
-    Program.ORM_CONSUMER: "totalorder.bench.replicas.related_bank",
-    Program.CONSUMER: "totalorder.bench.replicas.plain_consumer",
+    Program.SERVICE: "bank",
+    Program.EARLIER: "bank",
+    Program.RELATED: "related_bank",
+    Program.ORM_CONSUMER: "related_bank",
+    Program.CONSUMER: "plain_consumer",
 }
-_FEATURED = "totalorder.bench.replicas.featured_bank"
 _APPLICATIONS = {
-    Program.SERVICE: "totalorder.bench.replicas.bank:app",
-    Program.EARLIER: "totalorder.bench.replicas.bank:app",
-    Program.HANDLER: "totalorder.bench.services.handler_bank:app",
-    Program.ORM: "totalorder.bench.replicas.plain_services:orm",
-    Program.SQL: "totalorder.bench.replicas.plain_services:sql",
+    Program.SERVICE: "replicas.bank:app",
+    Program.EARLIER: "replicas.bank:app",
+    Program.HANDLER: "services.handler_bank:app",
+    Program.ORM: "replicas.plain_services:orm",
+    Program.SQL: "replicas.plain_services:sql",
 }
-_FUND = "INSERT INTO accounts SELECT 'account' || n, {funds} FROM generate_series(0, {accounts} - 1) AS n; ANALYZE"
+_CONSTRAINED = {Program.SERVICE: "replicas.constrained_bank:app", Program.ORM: "replicas.plain_services:constrained"}
 _COMMITS = """
 SELECT time_s, sum(count(*)) OVER (ORDER BY time_s)::bigint
-FROM (SELECT extract(epoch FROM pg_xact_commit_timestamp(xmin))::float8 AS time_s FROM payments) AS times
+FROM (SELECT extract(epoch FROM pg_xact_commit_timestamp(xmin))::float8 AS time_s FROM {}) AS times
 GROUP BY time_s ORDER BY time_s
 """
-_BALANCES = "SELECT name, balance FROM accounts"
-_STATUSES = "SELECT status, count(*) FROM payments GROUP BY status"
-_START_S, _BACKLOG_S = 600.0, 7_200.0
+_MIN_COMMITS = 4
+_START_S, _BACKLOG_S, _EQUAL_S = 600.0, 7_200.0, 10.0
 _WARM_UP_S, _SETTLE_S = 1, 0.5
 _numbers = count()
 
@@ -82,6 +78,7 @@ class Trials:
         self._plan = plan
         self._beside = request.beside
         self._against = request.flags.get("against")
+        self._databases = Databases(stores, plan)
         self._servers: dict[Contender, _Running] = {}
 
     def run(self, contender: Contender) -> Figures:
@@ -97,41 +94,50 @@ class Trials:
     # --- backlogs -----------------------------------------------------------------------------------------------------
 
     def _apply(self, contender: Contender) -> Figures:
-        expected = _summary_after(contender.backlog)
+        expected = tables_after(contender)
         service = self._new_service(contender)
         published_s = 0.0
         with self._started(contender, service) as running:
-            self._wait_for_backlog(running.database, contender.backlog)
+            self._wait_for_backlog(running.database, contender)
             if contender.feature is Feature.OUTPUTS:
                 outputs = contender.backlog.events
                 published_s = features.published_s(self._deployment, service, outputs, self._processes.check)
+            with self._stores.postgres.connect(running.database) as connection:
+
+                def is_equal() -> bool:
+                    return _tables_in(connection, expected) == expected
+
+                # The last events of the marketplace may add no entry.
+                wait_until(is_equal, f"A store of {contender} that equals a replay", _EQUAL_S)
             figures = {"peak_mb": peak_mb(running.process.pid)}
 
         postgres = self._stores.postgres
-        with postgres.connect(running.database) as connection:
-            _check(contender, _summary_in(connection) == expected)
-        *commits, (last_s, payments) = postgres.sql(running.database, _COMMITS)
-        figures |= rate_of([*commits, (max(last_s, published_s), payments)])
+        *commits, (last_s, events) = postgres.sql(running.database, _COMMITS.format(_counted_in(expected)))
+        figures |= rate_of([*commits, (max(last_s, published_s), events)])
         postgres.sql("postgres", f"DROP DATABASE {running.database} WITH (FORCE)")  # No vacuum disturbs later trials.
-        return figures
+        scale = contender.backlog.events / events if isinstance(contender.backlog, MarketBacklog) else 1
+        rate = figures["events_per_s"] * scale
+        return figures | {"events_per_s": rate, "event_us": 1e6 / rate}
 
-    def _wait_for_backlog(self, database: str, backlog: Backlog) -> None:
-        payments = sum(_summary_after(backlog)[1].values())
+    def _wait_for_backlog(self, database: str, contender: Contender) -> None:
+        expected = tables_after(contender)
+        rows, counted = next(iter(expected.values())), _counted_in(expected)
+        last_id = max(row[0] for row in rows)
+        has_last = f"SELECT 1 FROM {counted.split()[0]} WHERE id = %s"  # noqa: S608 - the names are our own
         with self._stores.postgres.connect(database) as connection:
 
             def is_applied() -> bool:
                 with suppress(psycopg.errors.UndefinedTable):
-                    # Counting is expensive, so it starts when the last payment is there.
-                    last = connection.execute("SELECT 1 FROM payments WHERE id = %s", [backlog.last_id], prepare=False)
-                    if last.fetchone():
-                        stored: int = connection.execute("SELECT count(*) FROM payments").fetchall()[0][0]
-                        return stored >= payments
+                    # Counting is expensive, so it starts when the last row is there.
+                    if connection.execute(has_last, [last_id], prepare=False).fetchone():
+                        stored: int = connection.execute(f"SELECT count(*) FROM {counted}").fetchall()[0][0]  # noqa: S608
+                        return stored >= len(rows)
                 return False
 
             wait_until(is_applied, "Applying a backlog", _BACKLOG_S, check=self._processes.check)
 
     def _apply_with_quix(self, contender: Contender) -> Figures:
-        backlog = contender.backlog
+        backlog = contender.bank
         servers = self._deployment.servers
         name = f"quix_{next(_numbers)}"
         environment = self._environment(contender, name) | {"STATE_DIR": str(self._processes.folder / name)}
@@ -140,14 +146,14 @@ class Trials:
             commits = quix.watch_commits(servers, name, backlog, self._processes.check)
         finally:
             self._processes.crash(process)
-        _check(contender, quix.balances(servers, name, backlog) == _summary_after(backlog)[0])
+        _check(contender, set(quix.balances(servers, name, backlog).items()) == tables_after(contender)[BALANCES])
         return rate_of(commits)
 
     # --- timers and comparisons ---------------------------------------------------------------------------------------
 
     def _watch(self, contender: Contender) -> Figures:
         """Measures a delay of replicas that have caught up."""
-        service, backlog, postgres = self._new_service(contender), contender.backlog, self._stores.postgres
+        service, backlog, postgres = self._new_service(contender), contender.bank, self._stores.postgres
         is_compared = contender.feature is Feature.COMPARISON
         with ExitStack() as stack:
             databases = [
@@ -167,7 +173,7 @@ class Trials:
     def _new_service(self, contender: Contender) -> str:
         """Returns a name whose history, progress and ticks no other trial has."""
         service = f"ledger{next(_numbers)}"
-        if contender.feature is Feature.OUTPUTS:
+        if contender.feature is Feature.OUTPUTS or isinstance(contender.backlog, MarketBacklog):
             create_topics(self._deployment.servers, [f"{service}.paid"])
         return service
 
@@ -178,11 +184,11 @@ class Trials:
             service = self._new_service(contender)
             self._servers[contender] = server = self._stack.enter_context(self._started(contender, service))
             if contender.program not in (Program.ORM, Program.SQL):
-                self._wait_for_backlog(server.database, contender.backlog)
+                self._wait_for_backlog(server.database, contender)
             wait_until(lambda: _is_ready(server.port), f"Starting {contender}", _START_S, check=self._processes.check)
             if contender.peer:  # It starts last, so its release leads, and the server must wait for its results.
                 peer = self._started(Contender(contender.program, contender.backlog), service, contender.peer)
-                self._wait_for_backlog(self._stack.enter_context(peer).database, contender.backlog)
+                self._wait_for_backlog(self._stack.enter_context(peer).database, contender)
             self._post(contender, _WARM_UP_S)
 
         figures = self._post(contender, self._plan.seconds)
@@ -199,7 +205,7 @@ class Trials:
             run=next(_numbers),
             clients=contender.clients,
             seconds=seconds,
-            accounts=contender.backlog.accounts,
+            accounts=contender.bank.accounts,
         )
         server.responses += figures["responses"]
         time.sleep(_SETTLE_S)  # The requests that wrk has abandoned would slow the next trial.
@@ -210,12 +216,12 @@ class Trials:
         server = self._servers[contender]
         with self._stores.postgres.connect(server.database) as connection:
             connection.execute("BEGIN ISOLATION LEVEL REPEATABLE READ")
-            found = _summary_in(connection)
+            found = _tables_in(connection, tables_after(contender))
             ids = connection.execute("SELECT id FROM payments WHERE starts_with(id, %s)", [wrk.ID_START]).fetchall()
 
         posted = [wrk.payment_of(payment_id) for (payment_id,) in ids]
         _check(contender, len(posted) >= server.responses)
-        _check(contender, found == _summary_of(chain(contender.backlog.payments(), posted)))
+        _check(contender, found == tables_with(contender, posted))
 
     # --- processes ----------------------------------------------------------------------------------------------------
 
@@ -223,13 +229,22 @@ class Trials:
     def _started(self, contender: Contender, service: str, release: str = "1") -> Iterator[_Running]:
         """Runs a contender on a new database, under a new replica name."""
         program = contender.program
-        url = self._stores.create_database(_schema_of(contender, service, self._plan))
+        url = self._databases.create(contender, service)
         name = database_of(url)
         port = free_port()
         if contender.clients or program not in _WORKERS:
-            command = ["uvicorn", _APPLICATIONS[program], "--host", HOST, "--port", str(port), "--no-access-log"]
+            application = (_CONSTRAINED if contender.bank.has_references else _APPLICATIONS)[program]
+            command = [
+                "uvicorn",
+                f"totalorder.bench.{application}",
+                "--host",
+                HOST,
+                "--port",
+                str(port),
+                "--no-access-log",
+            ]
         else:
-            command = [_WORKERS[program] if contender.feature is None else _FEATURED]
+            command = [f"totalorder.bench.replicas.{_worker_of(contender)}"]
 
         environment = self._environment(contender, name) | {"DATABASE_URL": url}
         environment |= {"SERVICE": service, "FEATURE": contender.feature or "", "RELEASE": release, "PROGRAM": program}
@@ -242,13 +257,15 @@ class Trials:
             self._processes.crash(process)
 
     def _environment(self, contender: Contender, name: str) -> dict[str, str]:
+        events = contender.backlog.events
+        is_unlimited = contender.clients or events < _MIN_COMMITS  # its backlog is not timed
         return {
             "KAFKA_SERVERS": self._deployment.servers,
             "DOMAIN": self._deployment.domain,
             "TOPIC_PREFIX": contender.backlog.prefix,
             "REPLICA": name,
             "SUBSCRIBER_ID": name,
-            "BATCH_LIMIT": str(_BATCH_SIZE),  # for the baselines; both banks keep their own defaults
+            "BATCH_LIMIT": str(_BATCH_SIZE if is_unlimited else min(_BATCH_SIZE, events // _MIN_COMMITS)),
         }
 
 
@@ -261,14 +278,12 @@ def rate_of(commits: Sequence[tuple[float, int]]) -> Figures:
     return {"events_per_s": (last - first) / (last_s - first_s), "seconds": last_s - first_s, "commits": len(commits)}
 
 
-def _schema_of(contender: Contender, service: str, plan: Plan) -> str:
-    """The services without Kafka get the effect of their backlog's deposits. The others create their own tables."""
-    if contender.program not in (Program.ORM, Program.SQL):
-        idle = {Feature.IDLE_TIMERS: features.IDLE_TIMERS, Feature.COMPARISON: features.IDLE_ROWS, None: ""}
-        return idle.get(contender.feature, "").format(service=service, rows=plan.idle_rows)
-    deposits = ", ".join(f"('{payment['id']}', 'accepted')" for payment in contender.backlog.payments())
-    accounts = _FUND.format(funds=FUNDS, accounts=contender.backlog.accounts)
-    return f"{SCHEMA} INSERT INTO payments VALUES {deposits}; {accounts}"  # noqa: S608 - the values are our own
+def _worker_of(contender: Contender) -> str:
+    if isinstance(contender.backlog, MarketBacklog):
+        return "marketplace"
+    if contender.feature is None or contender.program is Program.CONSUMER:
+        return _WORKERS[contender.program]
+    return "constrained_bank" if contender.backlog.has_references else "featured_bank"
 
 
 def _is_ready(port: int) -> bool:
@@ -282,18 +297,13 @@ def _is_ready(port: int) -> bool:
         connection.close()
 
 
-@cache
-def _summary_after(backlog: Backlog) -> Summary:
-    return _summary_of(backlog.payments())
+def _counted_in(tables: Tables) -> str:
+    """Returns the rows of which each stands for an event, as the end of a query."""
+    return next(iter(tables)).partition(" FROM ")[2]
 
 
-def _summary_of(payments: Iterable[Payment]) -> Summary:
-    balances, statuses = replay(payments)
-    return balances, dict(Counter(statuses.values()))
-
-
-def _summary_in(connection: psycopg.Connection[tuple[str, int]]) -> Summary:
-    return dict(connection.execute(_BALANCES).fetchall()), dict(connection.execute(_STATUSES).fetchall())
+def _tables_in(connection: psycopg.Connection[Any], queries: Iterable[str]) -> Tables:
+    return {query: set(connection.execute(query)) for query in queries}
 
 
 def _check(contender: Contender, is_equal: bool) -> None:

@@ -25,9 +25,9 @@ function request()
   local target = math.random(accounts) - 1
   local amount = math.random(100)
   local id = string.format("wrk-%s-%08d-%d-%d-%d", run, number, source, target, amount)
-  local body = '{"id": "%s", "source": "account%d", "target": "account%d", "amount": %d}'
+  local body = '{"id": "%s", "reference": "%s", "source": "account%d", "target": "account%d", "amount": %d}'
   local headers = {["Content-Type"] = "application/json"}
-  return wrk.format("POST", "/transfers", headers, body:format(id, source, target, amount))
+  return wrk.format("POST", "/transfers", headers, body:format(id, id, source, target, amount))
 end
 
 function done(summary, latency)
@@ -68,4 +68,5 @@ def post_transfers(url: str, folder: Path, *, run: int, clients: int, seconds: i
 def payment_of(payment_id: str) -> Payment:
     """Returns the transfer that has this id."""
     source, target, amount = payment_id.split("-")[-3:]
-    return {"id": payment_id, "source": f"account{source}", "target": f"account{target}", "amount": int(amount)}
+    accounts = {"source": f"account{source}", "target": f"account{target}"}
+    return {"id": payment_id, "reference": payment_id, **accounts, "amount": int(amount)}

@@ -51,10 +51,10 @@ class Stores:
         proxy = self._stack.enter_context(Worker(delay.relay, self.postgres.port))
         return int(proxy.receive("Starting the database's proxy", _TIMEOUT_S))
 
-    def create_database(self, schema: str = "") -> str:
+    def create_database(self, schema: str = "", template: str = "template1") -> str:
         """Returns the SQLAlchemy URL of a new PostgreSQL database."""
         name = f"trial_{next(self._numbers)}"
-        self.postgres.create(name, schema)
+        self.postgres.create(name, schema, template)
         self.postgres.sql(name, "CHECKPOINT")  # Otherwise one may start in the trial.
         return self.postgres.url(name).replace("postgresql:", "postgresql+psycopg:")
 

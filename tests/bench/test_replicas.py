@@ -32,7 +32,7 @@ def test_a_missing_python_for_quix_is_named(tmp_path):
 @pytest.mark.spark
 @pytest.mark.timeout(1500)
 def test_every_part_without_quix_has_its_ratios():
-    parts = {*DEFAULT_PARTS, "memory"}
+    parts = {*DEFAULT_PARTS, "memory", "rows"}
     only = [f"--only={part}" for part in parts]
     command = [sys.executable, "-m", "totalorder.cli", "bench", "replicas", "--smoke", "--json", *only]
 

@@ -284,8 +284,9 @@ def _replicas(
         typer.Option(
             "--only",
             metavar="PART",
-            help="Run only this part: backlog, bulk, hot, http, deploy, latency, digests, timers, outputs, compare, "
-            "memory, quix or against. Repeatable. The part memory runs only if you name it.",
+            help="Run only this part: backlog, bulk, hot, related, constraints, queries, requests, http, deploy, "
+            "latency, digests, timers, outputs, compare, memory, rows, quix or against. Repeatable. The parts memory "
+            "and rows run only if you name them.",
         ),
     ] = None,
     trials: Annotated[

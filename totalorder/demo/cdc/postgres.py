@@ -108,9 +108,9 @@ class Postgres:
             result = connection.execute(text.encode())
             return [] if result.description is None else result.fetchall()  # A result may have no columns.
 
-    def create(self, database: str, schema: str = "") -> None:
+    def create(self, database: str, schema: str = "", template: str = "template1") -> None:
         """Creates a database, and runs the statements of `schema` in it."""
-        self.sql("postgres", f"CREATE DATABASE {database}")
+        self.sql("postgres", f"CREATE DATABASE {database} TEMPLATE {template}")
         if schema:
             self.sql(database, schema)
 
