@@ -36,6 +36,7 @@ class Run(ABC):
         is_dry: Whether the call only serves to find the rows that the handler needs.
         dry_counts: How many numbers the dry runs of this round have taken from each counter.
         refusal: The violation that has ended the call, and that the handler must not see either.
+        selects: The number of the handlers' queries.
         first_id: The value of `next_id` before its first call.
     """
 
@@ -47,6 +48,7 @@ class Run(ABC):
         self.first_id = first_id
         self.failure: Exception | None = None
         self.is_dry = False
+        self.selects = 0
         self.dry_counts: Counter[str] = Counter()
         self.refusal: EventRejected | None = None
 
@@ -87,6 +89,7 @@ class Run(ABC):
 
     def plan_of(self, statement: Select[Any]) -> tuple[Plan, Sequence[BindParameter[Any]]] | None:
         """See Plans."""
+        self.selects += 1
         try:
             return None if self.is_old() else self._plans.of(statement)
         except Unserved as unserved:
@@ -117,7 +120,7 @@ class Run(ABC):
     def groups(self, plan: Plan, grouping: Grouping, value: Any) -> Groups:
         """See Source."""
         groups = self.guarded(lambda: self.workspace.groups_for(plan, grouping))
-        if value not in groups.known:
+        if value not in groups.known and not self.workspace.know_if_empty(groups, value):
             self.load(groups, value)
         if groups.known.get(value) is None:
             raise Unserved(f"it chooses among more than {MAX_GROUP_ROWS} rows, or the batch has loaded too many")

@@ -12,8 +12,9 @@ import sys
 import time
 from abc import ABC, abstractmethod
 from array import array
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, closing
+from itertools import chain
 from typing import Any
 
 import numpy as np
@@ -109,13 +110,15 @@ class Batch(ABC):
         if ids := [request.id for request in self._requests.values() if isinstance(request, Request)]:
             self._log = RequestLog(self._workspace, self._program.own, self.calls.counters, ids)
 
-        payloads = self._parse()
+        parts = self._payloads.parts()
+        first = self._parse(parts)
         if refusals:
-            self._note_refusals(payloads, refusals)
-        self._lookahead.load_guesses(payloads)
+            self._note_refusals(first, refusals)
+        self._lookahead.load_guesses()
+        payloads = chain(first, chain.from_iterable(part for _, part in parts))
 
         with closing(self._workspace), closing(self.calls), calling_handlers(self.calls.need_session):
-            construct_plain(self.calls.constructed)
+            construct_plain(self._program.models.constructed)
             count = self._call_handlers(payloads)
             self._write(count)
         return count
@@ -148,14 +151,14 @@ class Batch(ABC):
 
     # --- the events ---------------------------------------------------------------------------------------------------
 
-    def _parse(self) -> list[Any]:
+    def _parse(self, parts: Iterator[tuple[int, list[Any]]]) -> list[Any]:
         try:
-            return self._payloads.parse_all()
+            return next(parts)[1]
         except Exception as error:
             has_handler = self._payloads.topics[0] in self._payloads.handlers
             raise EventFailed(0, self.calls.key(0) if has_handler else None) from error
 
-    def _call_handlers(self, payloads: list[Any]) -> int:
+    def _call_handlers(self, payloads: Iterable[Any]) -> int:
         calls, workspace = self.calls, self._workspace
         handlers, topics = self._payloads.handlers, self._payloads.topics
         requests, verdicts, misses = self._requests, self._verdicts, workspace.misses
@@ -187,12 +190,11 @@ class Batch(ABC):
                     workspace.write_early()
             if misses:
                 began = time.monotonic()
-                self._lookahead.after_misses(payloads)
+                self._lookahead.after_misses(payload)
                 deadline += time.monotonic() - began
-            payloads[index] = None  # so that it does not reach the collector's oldest generation
 
         self.is_quick = deadline - time.monotonic() > MAX_S / 2
-        return len(payloads)
+        return calls.index + 1
 
     def _rejection_under(self, kind: str, handler: Handler, payload: Any) -> EventRejected:
         """Repeat a recorded rejection. Only this replica's own has a reason, so it is preferred if it is the same."""

@@ -85,7 +85,6 @@ class Calls(Run):
         index: The event whose handler runs.
         timers_ms: If set, it replaces that event's time. `retried` replaces the event.
         digests: That of each event, without its rejection.
-        constructed: The argument of `construct_plain` outside a Session.
     """
 
     def __init__(
@@ -112,8 +111,6 @@ class Calls(Run):
 
         self._on_session = program.on_session
         self._plain = self._state = State(self)
-        plain = [table for table in program.models.tables.values() if table.row_class is not None]
-        self.constructed = {table.model: table.row_class for table in plain if "__init__" in vars(table.row_class)}
         self._handler: Handler | None = None
         self._connection: EventConnection | None = None
 
@@ -133,6 +130,7 @@ class Calls(Run):
             self.failure = self.failure or StartAgain()
             self._state._end(None)
             self._state = self._plain
+            construct_plain(self.models.constructed)
 
     # --- calls --------------------------------------------------------------------------------------------------------
 
@@ -192,7 +190,7 @@ class Calls(Run):
         state, self._state = self._state, self._plain
         with suppress(Interrupt):
             state._end(changes)
-        construct_plain(self.constructed)
+        construct_plain(self.models.constructed)
         if self.failure is not None:
             raise self.failure
 

@@ -24,10 +24,13 @@ from totalorder.service.rows.tables import Field
 _MAX_ROUNDS = 8
 """Rounds of dry runs in one batch."""
 _MAX_LOADS = 3
-"""How often one batch tries each of the other remedies for the same columns."""
+"""How often one batch loads the guessed groups of the same columns."""
+_MIN_MISSES = 3
 _MIN_DRY_EVENTS = 2
 _PER_QUERY = 30
 """A query costs about as much as this many dry runs, or further keys in a load."""
+_PER_SELECT = 10
+"""Building a SELECT costs about as much as this many dry runs without one."""
 _SAMPLE = 64
 """Dry runs end if this many have found too little."""
 
@@ -43,60 +46,62 @@ class Lookahead:
         self._rounds = 0
         self._queries = 0
         self._queries_from = 0
-        """The number of misses without a remedy since the last round, and the event of that round."""
+        """The number of misses without a remedy since the last round, and the handlers' work before that round."""
         self._missed: Counter[tuple[Field, ...]] = Counter()
-        self._loads: Counter[tuple[str, tuple[Field, ...]]] = Counter()
+        self._loads: Counter[tuple[Field, ...]] = Counter()
 
-    def load_guesses(self, parsed: Sequence[Any]) -> None:
-        """Load the rows whose keys are in these payloads."""
-        self._prefetcher.load(self._workspace, self._by_topic(parsed, 0))
+    def load_guesses(self) -> None:
+        """Load the rows whose keys are in the payloads."""
+        self._prefetcher.load(self._workspace, self._by_topic(0))
 
-    def _by_topic(self, parsed: Sequence[Any], start: int) -> dict[str, list[Any]]:
-        topics = self._payloads.topics[start : len(parsed)]
-        return {topic: list(compress(parsed[start:], map(topic.__eq__, topics))) for topic in set(topics)}
+    def _by_topic(self, start: int) -> Iterator[tuple[str, list[Any]]]:
+        for first, part in self._payloads.parts(start):
+            topics = self._payloads.topics[first : first + len(part)]
+            for topic in set(topics):
+                yield topic, list(compress(part, map(topic.__eq__, topics)))
 
-    def after_misses(self, parsed: Sequence[Any]) -> None:
-        """Load what the remaining events need, if that is cheaper than their misses would be."""
+    def after_misses(self, payload: object) -> None:
+        """Load what the events after this payload's need, if that is cheaper than their misses would be."""
         index, misses = self._calls.index, self._workspace.misses.copy()
         self._workspace.misses.clear()
         for lookup, key in misses:
             self._missed[key_fields_of(lookup)] += 1
-            if not self._load_guessed(lookup, key, parsed) and not self._load_relatives(lookup, key):
+            if not self._load_guessed(lookup, key, payload) and not self._load_relatives(lookup, key):
                 self._queries += 1
 
-        if self._queries > 1 and self._queries * _PER_QUERY > index - self._queries_from:
-            self._find_rows(range(index + 1, len(parsed)))
+        work = index + _PER_SELECT * self._calls.selects
+        if self._queries >= _MIN_MISSES and self._queries * _PER_QUERY > work - self._queries_from:
+            self._find_rows(range(index + 1, len(self._payloads.topics)))
             self._queries = 0
-            self._queries_from = index
+            self._queries_from = index + _PER_SELECT * self._calls.selects
 
-    def _load_guessed(self, lookup: Lookup, key: Any, parsed: Sequence[Any]) -> bool:
+    def _load_guessed(self, lookup: Lookup, key: Any, payload: object) -> bool:
         """Return whether the payload has the key. Only primary keys are loaded before their first miss."""
         index, fields = self._calls.index, key_fields_of(lookup)
         topic = self._payloads.topics[index]
-        is_new = self._prefetcher.learn(topic, parsed[index], lookup, key)
-        if key not in self._prefetcher.keys_for(lookup, {topic: [parsed[index]]}):
+        is_new = self._prefetcher.learn(topic, payload, lookup, key)
+        if key not in self._prefetcher.keys_for(lookup, [(topic, [payload])]):
             return False
 
         if isinstance(lookup, Rows):
             is_due = is_new
         else:
-            is_due = self._missed[fields] * _PER_QUERY > index and self._may_load("guessed", fields)
+            is_due = self._missed[fields] * _PER_QUERY > index and self._loads[fields] < _MAX_LOADS
+            self._loads[fields] += is_due
         if is_due:
-            self._workspace.preload(lookup, self._prefetcher.keys_for(lookup, self._by_topic(parsed, index + 1)))
+            self._workspace.preload(lookup, self._prefetcher.keys_for(lookup, self._by_topic(index + 1)))
         return True
-
-    def _may_load(self, remedy: str, fields: tuple[Field, ...]) -> bool:
-        self._loads[remedy, fields] += 1
-        return self._loads[remedy, fields] <= _MAX_LOADS
 
     def _load_relatives(self, lookup: Lookup, key: Any) -> bool:
         """Return whether it has loaded the relatives of the rows of a table, one of which has led to this key."""
         fields = key_fields_of(lookup)
+        missed = self._missed[fields]
         for rows, field in self._relatives(lookup, fields[0]) if len(fields) == 1 else ():
-            if self._missed[fields] * _PER_QUERY < len(rows.known) or self._loads["relatives", fields] >= _MAX_LOADS:
+            if missed * _PER_QUERY < len(rows.known):
                 continue
+            self._missed[fields] = 0
             keys = {row[field.name]: None for row in rows.known.values() if row is not None}
-            if key in keys and len(keys) > 1 and self._may_load("relatives", fields):
+            if key in keys and len(keys) > 1:
                 self._workspace.preload(lookup, [each for each in keys if type(each) is type(key)])
                 return True
         return False

@@ -1,8 +1,7 @@
 """`Payloads`: parses the events of a batch."""
 
-import gc
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import suppress
 from typing import Any
 
 from totalorder.errors import EventRejected, StateError
@@ -15,6 +14,9 @@ from totalorder.subscriber.batch import EventBatch
 from totalorder.subscriber.event import Event
 
 _MANY = 1_000
+"""A larger batch parses its events twice rather than keep them. They would reach the collector's oldest generation, and
+make it scan the whole application after every other batch."""
+_PART = 128
 
 
 def comparison_in(topic: str, value: bytes | None, service: str, topics: Topics) -> Message | None:
@@ -48,25 +50,36 @@ class Payloads:
         self.topics = events.topic
         self.values = events.value
         self._built: Sequence[Event] = ()
+        self._keeps_parts = len(self.topics) <= _MANY or len(self._parsers) < len(self.handlers)
+        self._parts: dict[int, list[Any]] = {}
 
     def event(self, index: int) -> Event:
         """Return an event. Most batches never build theirs."""
         self._built = self._built or list(self._events)
         return self._built[index]
 
-    def parse_all(self) -> list[Any]:
-        """Return the payloads, up to an event that must start a batch. Raises the error of the first event."""
-        is_pure = len(self._parsers) == len(self.handlers)
-        with _without_collections() if is_pure and len(self.topics) > _MANY else nullcontext():
-            if not self._verdicts and None not in self.values:
-                parsers = self._parsers
-                with suppress(Exception):  # the loop below judges it
-                    return [parsers[topic](value) for topic, value in zip(self.topics, self.values, strict=True)]
-            return self._parse_each()
+    def parts(self, start: int = 0) -> Iterator[tuple[int, list[Any]]]:
+        """Yield some payloads at a time, with the index of the first, beginning with the part that has `start`.
 
-    def _parse_each(self) -> list[Any]:
+        They end before an event that must start a batch. Raises the error of the batch's first event.
+        """
+        for first in range(start - start % _PART, len(self.topics), _PART):
+            part = self._parts.get(first) or self._parse_part(first)
+            if self._keeps_parts:
+                self._parts[first] = part
+            yield first, part
+            if len(part) < _PART:
+                return
+
+    def _parse_part(self, first: int) -> list[Any]:
+        topics, values = self.topics[first : first + _PART], self.values[first : first + _PART]
+        if not self._verdicts and None not in values:
+            parsers = self._parsers
+            with suppress(Exception):  # the loop below judges it
+                return [parsers[topic](value) for topic, value in zip(topics, values, strict=True)]
+
         payloads = []
-        for index in range(len(self.topics)):
+        for index in range(first, first + len(topics)):
             if index and self._is_comparison(index):
                 break
             try:
@@ -106,20 +119,3 @@ class Payloads:
         except ValueError:
             malformed = EventRejected("Malformed message in the service's own topic", kind=kept.MALFORMED)
             return malformed if topic == self._in_force.own else None
-
-
-@contextmanager
-def _without_collections() -> Iterator[None]:
-    """Pause the garbage collector while many payloads are parsed, which takes milliseconds and never waits.
-
-    They would otherwise reach its oldest generation, and make it scan the whole application after every other batch.
-    """
-    was_enabled = gc.isenabled()
-    if was_enabled:
-        gc.collect(1)  # the next one is then not due while the payloads live
-    gc.disable()
-    try:
-        yield
-    finally:
-        if was_enabled:
-            gc.enable()

@@ -5,7 +5,7 @@ load that field's values at once, and then need no dry runs.
 """
 
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from operator import attrgetter, call, itemgetter
 from typing import Any, NamedTuple
 
@@ -17,6 +17,8 @@ from totalorder.service.rows.workspace import Workspace
 _MAX_GUESSES = 16
 """For one topic. It bounds the rows that a field which matched by chance can make a batch load."""
 _MAX_FIELDS = 100
+ByTopic = Iterable[tuple[str, Sequence[object]]]
+"""Payloads with their topic. No list is empty."""
 
 
 class _Guess(NamedTuple):
@@ -51,25 +53,26 @@ class Prefetcher:
             guesses.append(guess)
         return is_new
 
-    def load(self, workspace: Workspace, payloads: Mapping[str, Sequence[object]]) -> None:
-        """Load the rows whose primary keys the payloads of each topic probably need."""
-        tables = {guess.table for topic in payloads for guess in self._guesses[topic]}
-        for rows in workspace.by_name.values():
-            if rows.table in tables:
-                workspace.preload(rows, self.keys_for(rows, payloads))
+    def load(self, workspace: Workspace, payloads: ByTopic) -> None:
+        """Load the rows whose primary keys some payloads probably need."""
+        tables = {it.table for own in self._guesses.values() for it in own if it.fields == it.table.key_fields}
+        keys: dict[Rows, list[Any]] = {rows: [] for rows in workspace.by_name.values() if rows.table in tables}
+        for part in payloads if keys else ():
+            for rows, own in keys.items():
+                own += self.keys_for(rows, [part])
+        for rows, own in keys.items():
+            workspace.preload(rows, own)
 
-    def keys_for(self, lookup: Lookup, payloads: Mapping[str, Sequence[object]]) -> list[Any]:
-        """Return the keys or the values of groups that the payloads of each topic probably need."""
+    def keys_for(self, lookup: Lookup, payloads: ByTopic) -> list[Any]:
+        """Return the keys or the values of groups that some payloads probably need."""
+        wanted = lookup.table, key_fields_of(lookup)
+        is_plain_key = isinstance(lookup, Rows) and lookup.table.key_type is not None
         keys: list[Any] = []
-        for topic, own in payloads.items():
-            for table, fields, names in self._guesses[topic] if own else ():
-                if table is lookup.table and fields == key_fields_of(lookup):
+        for topic, own in payloads:
+            for table, fields, names in self._guesses[topic]:
+                if (table, fields) == wanted:
                     columns = [_column(own, name) for name in names]
-                    keys += (
-                        _keys(table, columns[0])
-                        if isinstance(lookup, Rows) and table.key_type
-                        else _converted(fields, columns)
-                    )
+                    keys += _keys(table, columns[0]) if is_plain_key else _converted(fields, columns)
         return keys
 
 

@@ -71,6 +71,10 @@ class Groups(ABC):
         """Follow a change of a row."""
 
     @abstractmethod
+    def complete(self, value: Any) -> None:
+        """Note that the database has no rows in a group."""
+
+    @abstractmethod
     def note_written(self) -> None:
         """Note that the database has all changes so far."""
 
@@ -94,7 +98,7 @@ class Members(Groups):
         if after is not None and self._matches(after):
             self._rows_of(self.value_of(after))[key] = after
 
-    def complete(self, value: Any, current: Iterable[tuple[Any, Stored | None]]) -> None:
+    def complete(self, value: Any, current: Iterable[tuple[Any, Stored | None]] = ()) -> None:
         """Take the current version of each row that the database has in a group."""
         self.known[value] = rows = self._joined.pop(value, {})
         for key, row in current:
@@ -139,6 +143,10 @@ class Totals(Groups):
         if self._summed:
             own = numbers_of([row], self._summed)
             self._sums[value] = tuple(map(_add if sign > 0 else _subtract, self._sums.get(value, self.empty), own))
+
+    def complete(self, value: Any) -> None:
+        """See Groups."""
+        self.known[value] = self.empty
 
     def current(self, value: Any) -> Numbers:
         """Return the totals of a loaded group."""

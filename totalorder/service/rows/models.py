@@ -13,7 +13,7 @@ from sqlalchemy.orm import MANYTOONE, NO_VALUE, Mapper, Session, registry, scope
 from totalorder.errors import Error, SettingsError
 from totalorder.service.rows.columns import Unsupported
 from totalorder.service.rows.defaults import Constant, Make, make_of_function
-from totalorder.service.rows.plain import plain_class, why_not_built, why_not_plain
+from totalorder.service.rows.plain import is_constructed, plain_class, why_not_built, why_not_plain
 from totalorder.service.rows.tables import Field, Table, declare_remedy, parents_first, refusal, refuse_all
 
 _FROM_FACTORY = "totalorder.from_factory"
@@ -122,6 +122,7 @@ class Models:
 
     Attributes:
         why_session: Why every handler needs a Session, if they do.
+        constructed: The argument of `construct_plain` outside a Session.
         unrelated: The parent and the child of each foreign key that has no relationship.
 
     Raises:
@@ -148,6 +149,7 @@ class Models:
         self.tables: dict[str, Table] = {}
         self.by_class: dict[type, Model] = {}
         self.unrelated: list[tuple[Mapper[Any], Mapper[Any]]] = []
+        self.constructed: dict[type, type] = {}
         self.has_listeners = False
         self.why_session = ""
         self.include(given)
@@ -180,6 +182,8 @@ class Models:
         """See `Model.review`."""
         for model in self.by_class.values():
             model.review()
+        plain = [table for table in self.tables.values() if table.row_class is not None]
+        self.constructed = {table.model: table.row_class for table in plain if is_constructed(table.row_class)}
         self.unrelated = list(_unrelated([model.mapper for model in self.by_class.values()]))
 
         dispatch: Any = self.maker().dispatch

@@ -2,18 +2,17 @@
 
 SQLAlchemy's attributes record each change for a session, which takes longer than all the rest of an event. So a model
 that has nothing but columns gets plain rows. A handler that reaches anything else runs again on a Session. For the
-same reason, calling such a model inside a handler constructs a plain row.
+same reason, a listener of SQLAlchemy's `init` event turns an instance that a handler constructs into a plain row.
 """
 
 import inspect
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from functools import wraps
 from typing import Any, NoReturn
-from weakref import WeakSet
 
-from sqlalchemy.orm import Mapper
+from sqlalchemy import event
+from sqlalchemy.orm import InstanceState, Mapper
 
 from totalorder.errors import Error
 
@@ -29,7 +28,6 @@ class _Thread(threading.local):
 
 
 _thread = _Thread()
-_diverted: WeakSet[type] = WeakSet()
 
 
 @contextmanager
@@ -88,10 +86,10 @@ def plain_class(mapper: Mapper[Any], names: Sequence[str]) -> type:
     members: dict[str, Any] = {name: _Mapped(model, name) for name in others}
     members |= {name: _Expired(model, name) for name in names}
     members |= {"__abstract__": True, "__module__": model.__module__, "__class__": property(lambda _: model)}
-    has_listeners = len(mapper.class_manager.dispatch.init) > 1  # the first is SQLAlchemy's
-    if len(others) == 1 and not has_listeners and (constructor := _constructor(model, names)):
-        members["__init__"] = constructor
-        _divert(model)
+    if _may_construct(mapper):
+        members["_totalorder_blank"] = dict.fromkeys(names)
+        if not event.contains(model, "init", _make_plain):
+            event.listen(model, "init", _make_plain, raw=True)
 
     # With the model as its only base, it has the same layout, so that a new instance can change its class.
     metaclass = type("PlainType", (type(model),), {"mro": lambda cls: [cls, Plain, *model.__mro__]})
@@ -120,8 +118,7 @@ def why_not_plain(mapper: Mapper[Any]) -> str:
         "has a validator or a listener of an attribute": any(
             each.dispatch.set or each.dispatch.init_scalar for each in attributes
         ),
-        "has its own access to attributes": has_hooks
-        or (model.__new__ is not object.__new__ and model not in _diverted),
+        "has its own access to attributes": has_hooks or model.__new__ is not object.__new__,
     }
     return why_not_built(mapper) or next((why for why, applies in reasons.items() if applies), "")
 
@@ -129,36 +126,24 @@ def why_not_plain(mapper: Mapper[Any]) -> str:
 # --- new rows ---------------------------------------------------------------------------------------------------------
 
 
-def _divert(model: Any) -> None:
-    """Give a model a `__new__` that follows `construct_plain`. In any other thread it behaves as before."""
-
-    @wraps(model.__init__)  # `inspect.signature` of the model stays the same
-    def new(cls: type, /, *_arguments: object, **_keywords: object) -> object:
-        return object.__new__(_thread.classes.get(cls, cls))
-
-    type.__setattr__(model, "__new__", staticmethod(new))
-    _diverted.add(model)
+def _may_construct(mapper: Mapper[Any]) -> bool:
+    """Return whether a model's constructor works without its instrumentation."""
+    manager = mapper.class_manager
+    own_listeners = 1 + event.contains(mapper.class_, "init", _make_plain)  # the first is SQLAlchemy's
+    defaults = [each.default for each in inspect.signature(manager.original_init).parameters.values()]
+    has_markers = any(type(default).__module__.startswith("sqlalchemy") for default in defaults)
+    return len(manager.dispatch.init) == own_listeners and not has_markers
 
 
-def _constructor(model: Any, names: Sequence[str]) -> Callable[..., None] | None:
-    """Return the model's constructor without its instrumentation, or None if it may need that."""
-    own = model.__mapper__.class_manager.original_init
-    parameters = inspect.signature(own).parameters
-    defaults = [each.default for each in parameters.values()]
-    if any(type(default).__module__.startswith("sqlalchemy") for default in defaults):
-        return None
+def _make_plain(state: InstanceState[Any], _arguments: object, _keywords: object) -> None:
+    """It runs before the model's own constructor, and follows `construct_plain`."""
+    plain: Any = _thread.classes.get(state.class_)
+    if plain is not None:
+        row = state.obj()
+        row.__dict__ = plain._totalorder_blank.copy()
+        row.__class__ = plain
 
-    constructor: Callable[..., None] = own
-    if (
-        "__dataclass_fields__" in vars(model)
-        and own.__code__.co_filename == "<string>"
-        and set(names) <= set(parameters)
-    ):
-        return constructor  # it assigns every column
-    blank = dict.fromkeys(names)
 
-    def construct(row: object, /, *arguments: object, **keywords: object) -> None:
-        row.__dict__.update(blank)
-        constructor(row, *arguments, **keywords)
-
-    return construct
+def is_constructed(plain: type) -> bool:
+    """Return whether a handler's new instances can be of this plain class at once."""
+    return "_totalorder_blank" in vars(plain)

@@ -85,8 +85,11 @@ class Prover:
         rows.known[key] = None
         return True
 
-    def _assume_row(self, constraint: str, rows: Rows, key: Any, count: int) -> None:
-        self._writer.assumed[constraint, Grouping(rows.table, rows.table.key_fields, summed=())].add((key, count))
+    def _assume_row(self, constraint: str, rows: Rows, key: Any, count: int) -> int:
+        """Return the number of such assumptions."""
+        assumed = self._writer.assumed[constraint, Grouping(rows.table, rows.table.key_fields, summed=())]
+        assumed.add((key, count))
+        return len(assumed)
 
     def _may_assume(self, constraint: Key) -> bool:
         if constraint.name in self._doubted:
@@ -147,7 +150,8 @@ class Prover:
             return
         if value not in parents.known:
             if self._may_assume(foreign):
-                self._assume_row(foreign.name, parents, value, 1)
+                if self._assume_row(foreign.name, parents, value, 1) == 1:
+                    self._writer.misses.append((parents, value))  # loading the others costs no more than checking them
                 return
             self._load(parents, value)
 

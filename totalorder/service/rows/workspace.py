@@ -26,7 +26,6 @@ class Workspace(Writer):
         by_class: The tables that have plain rows, by their model and by the class of those rows.
         must_stage: Whether a constraint or a group must see the changes. Otherwise `apply` is enough.
         keeps_groups: Whether a loaded group is likely to serve again. Otherwise a statement is cheaper.
-        misses: The keys and groups that events have needed, and that were not loaded.
     """
 
     def __init__(
@@ -48,7 +47,6 @@ class Workspace(Writer):
         for table, constraints in models.items():
             self.include(table, constraints)
 
-        self.misses: list[tuple[Lookup, Any]] = []
         self._savepoints = 0
         self._event_savepoint: NestedTransaction | None = None
 
@@ -95,6 +93,15 @@ class Workspace(Writer):
             return groups
         self.must_stage = True
         return self.follow(rows, owner, grouping)
+
+    def know_if_empty(self, groups: Groups, value: Any) -> bool:
+        """Make a group known without a statement if it has the children of a row that the database lacks."""
+        own = self.by_table[groups.table].constraints.provable
+        keys = [key for key in own.parents if key.holders.fields == groups.grouping.fields] if own else []
+        unwritten = [self.by_table[key.parent].merged for key in keys if key.parent is not None]
+        if is_empty := any(value in merged and merged[value] is None for merged in unwritten):
+            groups.complete(value)
+        return is_empty
 
     def remember(self, rows: Rows, records: Iterable[Sequence[Any]]) -> list[Any]:
         """Make the whole rows of a query known, and return their keys."""

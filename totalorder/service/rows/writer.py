@@ -20,7 +20,7 @@ from sqlalchemy import Connection
 
 from totalorder.service.rows import statements
 from totalorder.service.rows.groups import Grouping, Groups, Members, Totals
-from totalorder.service.rows.loaded import Change, Rows
+from totalorder.service.rows.loaded import Change, Lookup, Rows
 from totalorder.service.rows.tables import Stored, Table
 
 _MIN_EARLY_ROWS = 500
@@ -70,6 +70,7 @@ class Writer:
         need: What the database must see of the staged changes.
         must_commit: Whether the transaction must end after the current event.
         assumed: It is checked before the next write.
+        misses: The keys and groups that events have needed, and that were not loaded.
         why_slow: How and why the current event has needed the database, for the log.
     """
 
@@ -88,6 +89,7 @@ class Writer:
         """The staged inserts whose keys may be taken."""
         self.must_commit = False
         self.assumed: Assumed = defaultdict(set)
+        self.misses: list[tuple[Lookup, Any]] = []
         self.why_slow = ""
         self._has_proved = False
         """Whether a merged change relies on a proof."""
