@@ -104,7 +104,7 @@ class Run(ABC):
 
     def _note_unserved(self, unserved: Unserved) -> Any:
         if unserved.args:
-            self.workspace.why_slow = f"sends a query to the database, because {unserved}"
+            self.workspace.why_slow.add(f"sends a query to the database, because {unserved}")
 
     def indexed(self, plan: Plan) -> set[str]:
         """See Source."""

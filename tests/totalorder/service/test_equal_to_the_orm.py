@@ -1,23 +1,22 @@
 """Any service, with any batch limit and any crashes, equals one that commits each event through the plain ORM."""
 
-import json
 from contextlib import nullcontext, suppress
-from datetime import UTC, datetime, timedelta
-from functools import wraps
+from datetime import timedelta
 
 import pytest
 import sqlalchemy as sa
 from services.databases import ALL, on, sql
+from services.equality import check
+from services.keys_program import KeysProgram
 from services.programs import SessionProgram, StateProgram
 from services.running import Account, model_with, outcomes, service_of
 from sqlalchemy.ext.mutable import MutableDict
 from sqlalchemy.orm import Session
 
 import totalorder as to
-from totalorder.service import kept
 from totalorder.service.batches import batch
 from totalorder.service.rows import writer
-from totalorder.testing import MemoryDomain, make_state
+from totalorder.testing import make_state
 
 KINDS = (*ALL, "postgresql+psycopg2")
 
@@ -28,63 +27,6 @@ def early_writes(monkeypatch):
     monkeypatch.setattr(batch, "_CLOCK_EVERY", 1)
     monkeypatch.setattr(batch, "_WRITE_EVERY", 5)
     monkeypatch.setattr(writer, "_MIN_EARLY_ROWS", 1)
-
-
-def run_with_crashes(program, domain, url, options):
-    rng = program.rng
-    calls_left = 0
-
-    @wraps(program.handle)
-    def handle(event, state):
-        nonlocal calls_left
-        result = program.handle(event, state)
-        if (calls_left := calls_left - 1) == 0:
-            domain.crash()
-        return result
-
-    for crashes_after in (*(rng.randint(1, len(program.events)) for _ in range(rng.randint(0, 2))), -1):
-        calls_left = crashes_after
-        where = {"domain": "shop", "bootstrap_servers": domain.bootstrap_servers}
-        size = rng.choice([1, 7, 40, 10_000, 10_000])
-        service = to.Service("drawn", models=program.base, database=url, batch_size=size, **where, **options)
-        service.on("events", rejects=program.rejects)(handle)
-        domain.run_until_idle(service.run, timeout_s=30)
-
-
-def run(program, url, times, options):
-    """Each run has its own domain. In a shared one, the history would pass the first run's rejections on."""
-    engine = sa.create_engine(url, poolclass=sa.NullPool)
-    program.create(engine)
-    with MemoryDomain(domain="shop", raise_errors=False) as domain:
-        for number, (value, time) in enumerate(zip(program.events, times, strict=True)):
-            headers = {"totalorder.request": f"3600:{number:03}"}
-            domain.publish("events", value, headers=headers, timestamp_ms=round(time.timestamp() * 1_000))
-        run_with_crashes(program, domain, url, options)
-
-    found = sql(url, "SELECT rejection, result FROM totalorder_drawn_requests ORDER BY id")
-    [(digest,)] = sql(url, "SELECT value FROM totalorder_drawn_counters WHERE name = 'digest'")
-    return [(kind, json.loads(bytes(result))) for kind, result in found], program.tables(engine), digest
-
-
-def check(program, kind, databases, ways):
-    """Run a program with each set of options. All runs must equal the ORM's, and have one digest."""
-    start = datetime.now(UTC).replace(microsecond=0) - timedelta(minutes=5)
-    times = [start + timedelta(milliseconds=1_001 * (number // 3)) for number in range(len(program.events))]
-    options = {"options": "-c timezone=UTC"}
-    reference = sa.create_engine(databases.new("postgresql"), poolclass=sa.NullPool, connect_args=options)
-    program.create(reference)
-    expected = program.replay(reference, [time.replace(tzinfo=None) for time in times])
-    assert 0 < expected.count(None) < len(expected) * 3 // 4
-
-    digests = set()
-    for way in ways:
-        found, tables, digest = run(program, databases.new(kind), times, way)
-        for event, (rejection, result), wanted in zip(program.events, found, expected, strict=True):
-            assert rejection != kept.FAILED, (way, event)
-            assert (None if rejection else result) == wanted, (way, event, rejection)
-        assert tables == program.tables(reference), way
-        digests.add(digest)
-    assert len(digests) == 1
 
 
 @pytest.mark.slow
@@ -104,6 +46,17 @@ def test_plain_rows_and_a_session_equal_single_transactions_and_each_other(seed,
 def test_a_handler_that_takes_a_session_equals_single_transactions(seed, kind, databases):
     program = SessionProgram(f"{seed}{kind}")
     check(program, kind, databases, [{"sessions": program.sessions}] * (2 if kind == "sqlite" else 1))
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("early_writes")
+@pytest.mark.filterwarnings("ignore::sqlalchemy.exc.SAWarning")
+@pytest.mark.parametrize("takes_session", [False, True])
+@pytest.mark.parametrize("seed", range(24))
+def test_proofs_and_queries_in_memory_equal_single_transactions(seed, takes_session, databases):
+    program = KeysProgram(f"{seed}{takes_session}", takes_session=takes_session)
+    ways = [{"batch_size": 10_000}, {} if takes_session else {"context": nullcontext}]
+    check(program, "postgresql+psycopg2" if seed % 3 == 2 else "postgresql", databases, ways)
 
 
 # --- cases that the programs do not draw ------------------------------------------------------------------------------

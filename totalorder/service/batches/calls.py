@@ -176,8 +176,9 @@ class Calls(Run):
 
         self.refusal = None
         if self.workspace.why_slow:
-            self._program.note_slow(handler, self.workspace.why_slow)
-            self.workspace.why_slow = ""
+            for what in sorted(self.workspace.why_slow):
+                self._program.note_slow(handler, what)
+            self.workspace.why_slow.clear()
         return outcome
 
     def _session_state(self, handler: Handler) -> State:
@@ -301,7 +302,7 @@ class Calls(Run):
             self._plain._end(None)
             self.index = real_index
             self.is_dry = False
-            self.workspace.why_slow = ""
+            self.workspace.why_slow.clear()
         return False
 
     # --- Run ----------------------------------------------------------------------------------------------------------

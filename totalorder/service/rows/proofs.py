@@ -69,7 +69,7 @@ class Prover:
             return self._prove_row(rows, own.provable, key, before, after)
         except _Unproved as unproved:
             if unproved.args:
-                self._writer.why_slow = f"writes its changes one by one, because {rows.table.name} {unproved}"
+                self._writer.why_slow.add(f"writes its changes one by one, because {rows.table.name} {unproved}")
             return Need.ORDER
 
     def may_assume_new(self, rows: Rows) -> bool:

@@ -97,7 +97,9 @@ class Workspace(Writer):
     def know_if_empty(self, groups: Groups, value: Any) -> bool:
         """Make a group known without a statement if it has the children of a row that the database lacks."""
         own = self.by_table[groups.table].constraints.provable
-        keys = [key for key in own.parents if key.holders.fields == groups.grouping.fields] if own else []
+        if own is None or self._steps or self.is_deferred:  # the database may have such children for now
+            return False
+        keys = [key for key in own.parents if key.holders.fields == groups.grouping.fields]
         unwritten = [self.by_table[key.parent].merged for key in keys if key.parent is not None]
         if is_empty := any(value in merged and merged[value] is None for merged in unwritten):
             groups.complete(value)

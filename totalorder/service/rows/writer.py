@@ -90,7 +90,7 @@ class Writer:
         self.must_commit = False
         self.assumed: Assumed = defaultdict(set)
         self.misses: list[tuple[Lookup, Any]] = []
-        self.why_slow = ""
+        self.why_slow: set[str] = set()
         self._has_proved = False
         """Whether a merged change relies on a proof."""
         self._steps: list[_Step] = []
