@@ -151,7 +151,6 @@ class Counters:
         for name, value in changed.items():
             self._workspace.put(self._rows, name, {"name": name, "value": value})
 
-        for name, (table, field) in self._numbered.items():
-            row = self._rows.known.get(name)
-            if row is not None and row["value"] != self._stored[name]:
-                statements.follow_counter(self._workspace.connection, table, field, row["value"])
+        rows = {name: row for name in self._numbered if (row := self._rows.known.get(name)) is not None}
+        moved = {name: row["value"] for name, row in rows.items() if 0 < row["value"] != self._stored[name]}
+        statements.follow_counters(self._workspace.connection, {self._numbered[name]: moved[name] for name in moved})

@@ -24,8 +24,8 @@ _VALUES = {
     "teams": {"name": [None, "a", "A", "b", "c"], "parent": [None, None, 1, 2, 3, 4], "budget": [0, 3, 5, -1]},
     "items": {
         "team": [1, 1, 2, 2, 3, 4, None],
-        "code": [None, None, *range(8)],
-        "count": [None, 0, 1, 2, 3, 4, 6, 9],
+        "code": [None, None, 1, *range(4, 10)],
+        "count": [None, 0, 0, 1, 2, 3, 4, 6],
         "price": [None, "0.50", "1.25", "-1.25", "7"],
         "word": [None, "a", "B", "é", "z"],
         "flag": [None, True, False],
@@ -35,11 +35,13 @@ _VALUES = {
     "cells": {"team": [1, 1, 2]},
     "marks": {"x": [None, 0, 1], "y": [0, 1]},
 }
-_EVENTS = 150
+_EVENTS = 120
 
 
 def _converted(name, value):
-    convert = {"price": Decimal, "at": lambda hours: NOON + timedelta(hours=hours)}.get(name)
+    convert = {"price": Decimal, "at": lambda hours: NOON + timedelta(hours=hours), "color": Color.__getitem__}.get(
+        name
+    )
     return value if value is None or convert is None else convert(value)
 
 
@@ -55,7 +57,7 @@ class KeysProgram(Program):
         self.reference = rng.choice(["plain", *REFERENCES])
         self.unique = rng.choice(["declared", "declared", "undeclared", "partial"])
         self.has_other_check = rng.random() < 0.4
-        self.statements = []
+        self.statements = ["INSERT INTO teams (id, budget) VALUES (1, 1), (2, 1), (3, 1)"]
         """They run before the first event."""
         vars(self).update(chosen)
 

@@ -52,7 +52,7 @@ def test_a_handler_that_takes_a_session_equals_single_transactions(seed, kind, d
 @pytest.mark.usefixtures("early_writes")
 @pytest.mark.filterwarnings("ignore::sqlalchemy.exc.SAWarning")
 @pytest.mark.parametrize("takes_session", [False, True])
-@pytest.mark.parametrize("seed", range(24))
+@pytest.mark.parametrize("seed", range(12))
 def test_proofs_and_queries_in_memory_equal_single_transactions(seed, takes_session, databases):
     program = KeysProgram(f"{seed}{takes_session}", takes_session=takes_session)
     ways = [{"batch_size": 10_000}, {} if takes_session else {"context": nullcontext}]

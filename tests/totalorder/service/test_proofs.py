@@ -118,6 +118,11 @@ CASES = {
         {"statements": ["ALTER TABLE items DISABLE TRIGGER ALL"]},
     ),
     "a primary key of the database": ([new("teams", 3), drop("teams", 3)], [0], {}),
+    "a number that a rejection gives back": (
+        [item(4), (item(1, word="a"), ask(7), new("items", None, team=1, code=1)), new("items", None)],
+        [1],
+        {},
+    ),
     "a step after a proved parent": ([team(7), item(4, team=7, flag=True)], [], {"unique": "partial"}),
     "groups that are loaded after a change": (
         [ask(ALL_ITEMS, 3), ask(TOTALS, 3), item(1, team=2), item(2, price="7"), ask(ALL_ITEMS), ask(ALL_ITEMS, 2)],

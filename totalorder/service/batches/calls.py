@@ -34,7 +34,7 @@ from totalorder.service.timers import TimerLog
 from totalorder.subscriber.batch import EventBatch
 from totalorder.subscriber.event import Event
 
-MAX_S = 0.25
+MAX_S = 0.5
 """A batch ends when its handlers have taken this long."""
 Outcome = bytes | EventRejected | None
 """A handler's rejection, or for a caller its encoded result."""

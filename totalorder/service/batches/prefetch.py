@@ -45,7 +45,8 @@ class Prefetcher:
         matches = [
             [name for name, value in values.items() if type(value) is type(part) and value == part] for part in parts
         ]
-        if any(len(names) != 1 for names in matches):
+        is_by_chance = (len(names) > 1 and type(part) is int for names, part in zip(matches, parts, strict=True))
+        if not all(matches) or any(is_by_chance):
             return False
 
         guess = _Guess(lookup.table, fields, tuple(names[0] for names in matches))

@@ -36,7 +36,7 @@ class Rows:
         self.known: dict[Any, Stored | None] = {}
         """The current row of each key that was loaded or changed, or None if there is none."""
         self.merged: dict[Any, Stored | None] = {}
-        """For each key with a merged change, a row if the database has one, and otherwise None."""
+        """For each key with a merged change, the row that the database has, or will have after the steps."""
         self.groups: dict[object, Groups] = {}
         """By the constraint or the query that uses them."""
 

@@ -1,8 +1,8 @@
 """The statements that read and write many rows of one table."""
 
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from decimal import Decimal
 from functools import lru_cache
 from operator import call, itemgetter
@@ -29,6 +29,7 @@ from sqlalchemy import (
 from sqlalchemy.dialects import postgresql
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.schema import Sequence as SqlSequence
+from sqlalchemy.sql.compiler import IdentifierPreparer
 from sqlalchemy.sql.expression import Executable, TableValuedAlias
 
 from totalorder.service.rows.columns import Convert
@@ -86,11 +87,21 @@ def pipeline(connection: Connection) -> Iterator[None]:
     """During a block, send statements without waiting for their results, if the driver can."""
     dialect: Any = connection.dialect
     driver: Any = connection.connection.driver_connection
+    if dialect.driver != "psycopg" or driver.pgconn.pipeline_status:
+        yield
+        return
+
+    first = None
     try:
-        with driver.pipeline() if dialect.driver == "psycopg" else nullcontext():
-            yield
+        with driver.pipeline():
+            try:
+                yield
+            except DBAPIError as error:  # psycopg would log that the later statements were skipped
+                first = error
     except dialect.loaded_dbapi.Error as error:
-        raise DBAPIError.instance(None, None, error, dialect.loaded_dbapi.Error, dialect=dialect) from error
+        raise first or DBAPIError.instance(None, None, error, dialect.loaded_dbapi.Error, dialect=dialect) from None
+    if first is not None:
+        raise first
 
 
 def write(
@@ -202,14 +213,23 @@ def _parameter(field: Field) -> str:
     return f"totalorder_{field.name}"
 
 
-def follow_counter(connection: Connection, table: Table, field: Field, value: int) -> None:
-    """Move a column's sequence to the service's counter, so that the application can leave the service."""
-    if connection.dialect.name == "postgresql" and value > 0:  # the others follow by themselves
-        preparer = connection.dialect.identifier_preparer
+def follow_counters(connection: Connection, counters: Mapping[tuple[Table, Field], int]) -> None:
+    """Move the columns' sequences to the service's counters, so that the application can leave the service."""
+    if connection.dialect.name == "postgresql" and counters:  # the others follow by themselves
+        values = {f"value_{place}": value for place, value in enumerate(counters.values())}
+        connection.execute(_set_sequences(connection.dialect.identifier_preparer, tuple(counters)), values)
+
+
+@lru_cache(_MAX_STATEMENTS)
+def _set_sequences(preparer: IdentifierPreparer, columns: Sequence[tuple[Table, Field]]) -> Executable:
+    calls = []
+    for place, (table, field) in enumerate(columns):
         own = field.column.default
         name = func.pg_get_serial_sequence(preparer.format_table(table.sql), field.column.name)
         sequence = preparer.format_sequence(own) if isinstance(own, SqlSequence) and not own.optional else name
-        connection.execute(select(func.setval(cast(sequence, postgresql.REGCLASS), cast(value, types.BigInteger))))
+        value = cast(bindparam(f"value_{place}"), types.BigInteger)
+        calls.append(func.setval(cast(sequence, postgresql.REGCLASS), value))
+    return select(*calls)
 
 
 # --- PostgreSQL's arrays ----------------------------------------------------------------------------------------------

@@ -149,7 +149,10 @@ class Writer:
         """Return new groups, which follow the table's changes from now on."""
         groups = Members(grouping) if grouping.summed is None else Totals(grouping)
         with self._before_event():
-            self.flush_tables([rows.table.name])
+            if rows.table.name in self._stepped:
+                self.flush_tables([rows.table.name])
+            for key, before in rows.merged.items():
+                groups.move(key, before, rows.known[key])
             rows.groups[owner] = groups
         return groups
 
@@ -200,8 +203,10 @@ class Writer:
 
     def flush(self) -> None:
         """Write all kept changes."""
-        self.flush_models()
-        _write(self.connection, {}, self._take(self._own))
+        self.check_assumed()
+        with statements.pipeline(self.connection):
+            self.flush_models()
+            _write(self.connection, {}, self._take(self._own))
 
     def flush_models(self) -> None:
         """Write the kept changes of the application's tables."""
@@ -284,7 +289,6 @@ class Writer:
         self._early = self._thread.submit(_write, connection, self._take_assumed(), writes)
 
     def _drop_unwritten(self, tables: Iterable[Rows]) -> None:
-        self.staged.clear()
         self.unstage()
         self._steps.clear()
         self._stepped.clear()

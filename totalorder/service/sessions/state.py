@@ -10,6 +10,7 @@ from sqlalchemy.orm.attributes import flag_modified, set_committed_value
 
 from totalorder.service.rows.loaded import Change
 from totalorder.service.rows.models import Model
+from totalorder.service.rows.tables import Table
 from totalorder.service.run import Run
 from totalorder.service.sessions.connection import EventConnection
 from totalorder.service.sessions.session import EventSession, new_session
@@ -102,6 +103,8 @@ class SessionState(State):
         self._session._event.complete(row)
         if (identity := self._identity(own, row)) is not None:
             key = identity[1]
+            if own.table is not None and own.table.is_exact:
+                self._assume_new(own.table, own.table.new_key(row))
             holder: object = self.get(own.mapper.base_mapper.class_, key[0] if len(key) == 1 else key)
             if holder is not None and holder is not row:
                 raise duplicate(own.columns[0][1])
@@ -116,6 +119,10 @@ class SessionState(State):
                 flag_modified(row, name)  # if it replaces a deleted row, the flush writes only these
         self._session.add(row)
         return row
+
+    def _assume_new(self, table: Table, key: Any) -> None:
+        if key not in (rows := self._workspace.by_table[table]).known:
+            self._workspace.prover.assume_new(rows, key)
 
     def _note_replaced(self, own: Model, row: Any, identity: Any) -> None:
         is_deleted = self._session.identity_map.get(identity) in self._session.deleted
@@ -215,6 +222,7 @@ class SessionState(State):
         """Commit the Session. Only the counters are left for the workspace."""
         self._connection.note_return()
         self._session.flush()  # a commit would not find JSON that is changed in place
+        self._session.expire_on_commit &= self._models.has_listeners  # nobody else can read its rows
         self._session.commit()
         for rows, key, before, after in self._writes.journal:
             self._note_written(rows, key, before, after)
@@ -228,3 +236,4 @@ class SessionState(State):
             self._session.close()
             self._connection.end_event(is_kept=changes is not None)
         super()._end(changes)
+        del self._session, self._writes  # they refer to this State, and would wait for the collector
