@@ -37,14 +37,14 @@ def measure() -> Run:
     }
 
 
-def measure_services(files: list[Path]) -> Run:
-    """Run `bench services`, or read its JSON output from files, which must be from this commit and machine."""
+def measure_services(benchmark: str, files: list[Path]) -> Run:
+    """Run `bench services` or `bench replicas`, or read its JSON output from files of this commit and machine."""
     origin = {"commit": _commit(), "date": datetime.now(UTC).date().isoformat(), "hardware": _hardware()}
     try:
         outputs = [json.loads(file.read_text(encoding="utf-8")) for file in files]
-        return origin | figures_services.result_of(outputs or [_bench(figures_services.COMMAND)])
+        return origin | figures_services.result_of(outputs or [_bench(figures_services.COMMANDS[benchmark])])
     except (OSError, ValueError, KeyError, TypeError) as error:
-        sys.exit(f"figures: --services needs the output of `totalorder bench services --json`: {error!r}")
+        sys.exit(f"figures: --{benchmark} needs the output of `totalorder bench {benchmark} --json`: {error!r}")
 
 
 def _bench(command: str) -> Any:
@@ -93,31 +93,34 @@ def main() -> None:
     modes = parser.add_mutually_exclusive_group()
     modes.add_argument("--add", action="store_true", help="pool this run with the stored ones of the same machine")
     modes.add_argument("--render", action="store_true", help="measure nothing, and rewrite from the stored results")
-    modes.add_argument(
-        "--services",
-        nargs="*",
-        type=Path,
-        metavar="FILE",
-        help="replace only the result of `bench services`: measure it, or read its JSON output from these files",
-    )
+    for benchmark in figures_services.COMMANDS:
+        modes.add_argument(
+            f"--{benchmark}",
+            nargs="*",
+            type=Path,
+            metavar="FILE",
+            help=f"replace only the result of `bench {benchmark}`: measure it, or read its JSON output from these files",
+        )
     arguments = parser.parse_args()
 
     runs: list[Run] = json.loads(RESULTS.read_text(encoding="utf-8"))["runs"] if RESULTS.exists() else []
     if arguments.add and any(run["hardware"] != _hardware() for run in runs):
         sys.exit("figures: the stored results are from other hardware. Run without --add to replace them")
     services = figures_services.stored()
+    chosen = {name: files for name in figures_services.COMMANDS if (files := getattr(arguments, name)) is not None}
     if not arguments.render and not arguments.add:
-        services = measure_services(arguments.services or [])
-    if not arguments.render and arguments.services is None:
+        for benchmark in chosen or figures_services.COMMANDS:
+            services[benchmark] = measure_services(benchmark, chosen.get(benchmark, []))
+    if not arguments.render and not chosen:
         run = measure()
         if runs:
             compare(runs, run)
         runs = [*runs, run] if arguments.add else [run]
         RESULTS.write_text(figures_pages.results_text(runs), encoding="utf-8")
-    if services is not None:
-        figures_services.RESULT.write_text(figures_pages.json_text(services), encoding="utf-8")
+    for benchmark, result in services.items():
+        figures_services.file_of(benchmark).write_text(figures_pages.json_text(result), encoding="utf-8")
 
-    for path, text in figures_pages.pages(runs, services).items():
+    for path, text in figures_pages.pages(runs, **services).items():
         path.write_text(text, encoding="utf-8")
     figures_pages.draw(runs)
     print("The tables and the plot now show the stored results. `git diff` shows what changed.")

@@ -14,7 +14,7 @@ Figures = Mapping[str, Comparison]
 _PAGES = (
     "README.md",
     "docs/operations/sizing.md",
-    *(f"docs/performance/{name}.md" for name in ("README", "job", "rates", "services")),
+    *(f"docs/performance/{name}.md" for name in ("README", "job", "rates", "services", "replicas")),
 )
 _BLOCK = re.compile(r"(<!-- figures: (\w+) -->\n).*?(<!-- /figures -->)", re.DOTALL)
 _PLOT = "figures/latency.svg"
@@ -49,6 +49,13 @@ _IN_README = (
     "services cpu",
 )
 """The figures that the project's README repeats."""
+_SERVICE_HEADLINE = {
+    "constrained": ("A bank on a backlog, payments/s", "hand-written bulk SQL"),
+    "market": ("A marketplace with queries on a backlog, events/s", "an ORM consumer"),
+    "market-session": ("The same with relationships and a Session", "an ORM consumer"),
+    "requests": ("The bank over HTTP with 64 clients, payments/s", "an ORM service without Kafka"),
+    "request": ("The same with one client, ms", "an ORM service without Kafka"),
+}
 _PREFERRED = {"latency 4 iterator 20000 p50_ms": "services latency"}
 """The headline shows these figures of `run` instead, if they are stored."""
 
@@ -148,17 +155,21 @@ def _quiet(_: Sequence[Run], figures: Figures) -> str:
 
 
 def _services(result: Run) -> str:
+    sizes = (
+        f"Trials take {result['seconds']:g} s, the backlog has {result['events']:,} events, and `batch_size` is "
+        f"{result['batch_size']:,} on the databases."
+    )
+    return _with_targets(result, f"\n{sizes}")
+
+
+def _with_targets(result: Run, sizes: str = "") -> str:
     rows = []
     for row in result["rows"].values():
         if "baseline" in row:
             target = f"{'at most' if row['is_cost'] else 'at least'} {row['must']:g}"
             rows.append([row["title"], *_cells(figures_services.comparison(row)), target])
-    method = (
-        f"Measured on {result['date']} at commit `{result['commit']}`, on {_MACHINE.format(**result['hardware'])}.\n"
-        f"Trials take {result['seconds']:g} s, the backlog has {result['events']:,} events, and `batch_size` is "
-        f"{result['batch_size']:,} on the databases."
-    )
-    return f"{method}\n\n{_table(('Figure', 'totalorder', 'Baseline', 'Ratio', 'Target'), rows)}"
+    method = f"Measured on {result['date']} at commit `{result['commit']}`, on {_MACHINE.format(**result['hardware'])}."
+    return f"{method}{sizes}\n\n{_table(('Figure', 'totalorder', 'Baseline', 'Ratio', 'Target'), rows)}"
 
 
 def _bank(result: Run) -> str:
@@ -171,7 +182,21 @@ def _bank(result: Run) -> str:
     )
 
 
-_SERVICES_BLOCKS = {"services": _services, "bank": _bank}
+def _service(result: Run) -> str:
+    rows = [
+        [label, *_cells(figures_services.comparison(result["rows"][name])), baseline]
+        for name, (label, baseline) in _SERVICE_HEADLINE.items()
+    ]
+    return _table(("Measure", "`Service`", "Baseline", "Ratio", "The baseline is"), rows)
+
+
+_SERVICES_BLOCKS = {
+    "services": ("services", _services),
+    "bank": ("services", _bank),
+    "replicas": ("replicas", _with_targets),
+    "service": ("replicas", _service),
+}
+"""The benchmark of each block, and what writes it."""
 _BLOCKS = {
     "headline": _headline,
     "overview": _overview,
@@ -183,8 +208,8 @@ _BLOCKS = {
 }
 
 
-def pages(runs: Sequence[Run], services: Run | None = None) -> dict[Path, str]:
-    """Return the new text of each page. `services` is the result of `bench services`."""
+def pages(runs: Sequence[Run], services: Run | None = None, replicas: Run | None = None) -> dict[Path, str]:
+    """Return the new text of each page. The last two arguments are the results of the benchmarks of those names."""
     figures = comparisons(runs)
     for name, row in services["rows"].items() if services else ():
         if "baseline" in row:
@@ -194,7 +219,9 @@ def pages(runs: Sequence[Run], services: Run | None = None) -> dict[Path, str]:
         if block[2] in _BLOCKS:
             text = _BLOCKS[block[2]](runs, figures)
         else:
-            text = _SERVICES_BLOCKS[block[2]](services) if services else _NO_SERVICES
+            benchmark, write = _SERVICES_BLOCKS[block[2]]
+            result = {"services": services, "replicas": replicas}[benchmark]
+            text = write(result) if result else _NO_SERVICES.replace("services", benchmark)
         return f"{block[1]}\n{text}\n\n{block[3]}"
 
     return {ROOT / page: _BLOCK.sub(filled, (ROOT / page).read_text(encoding="utf-8")) for page in _PAGES}

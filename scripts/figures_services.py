@@ -1,20 +1,29 @@
-"""The stored result of `totalorder bench services`. It has its own file, so that it can be replaced by itself."""
+"""The stored results of `bench services` and `bench replicas`. Each has a file, so that it can be replaced alone."""
 
 import json
 from collections.abc import Mapping, Sequence
+from pathlib import Path
 from typing import Any
 
 from figures_results import ROOT, Comparison, Run, Spread, comparisons, rounded
 
-RESULT = ROOT / "docs/performance/services.json"
-COMMAND = "services --quick"
+COMMANDS = {
+    "services": "services --quick",
+    "replicas": "replicas --only related --only constraints --only queries --only requests --only rows",
+}
 _SIZES = ("seconds", "events", "batch_size")
 _KEPT = ("part", "title", "is_cost", "must")
 
 
-def stored() -> Run | None:
-    """Return the stored result, if there is one."""
-    return json.loads(RESULT.read_text(encoding="utf-8")) if RESULT.exists() else None
+def file_of(benchmark: str) -> Path:
+    """Return where a benchmark's result is stored."""
+    return ROOT / f"docs/performance/{benchmark}.json"
+
+
+def stored() -> dict[str, Run]:
+    """Return the stored result of each benchmark that has one."""
+    files = {name: file_of(name) for name in COMMANDS}
+    return {name: json.loads(file.read_text(encoding="utf-8")) for name, file in files.items() if file.exists()}
 
 
 def result_of(outputs: Sequence[Mapping[str, Any]]) -> Run:
@@ -22,7 +31,7 @@ def result_of(outputs: Sequence[Mapping[str, Any]]) -> Run:
 
     Raises ValueError if the runs have different sizes.
     """
-    sizes = [{name: output[name] for name in _SIZES} for output in outputs]
+    sizes = [{name: output[name] for name in _SIZES if name in output} for output in outputs]
     if any(size != sizes[0] for size in sizes):
         raise ValueError(f"the runs have different sizes: {sizes}")
 

@@ -53,7 +53,7 @@ GROUP BY time_s ORDER BY time_s
 """
 _MIN_COMMITS = 4
 _START_S, _BACKLOG_S, _EQUAL_S = 600.0, 7_200.0, 10.0
-_WARM_UP_S, _SETTLE_S = 1, 0.5
+_SETTLE_S = 0.5
 _numbers = count()
 
 
@@ -189,7 +189,7 @@ class Trials:
             if contender.peer:  # It starts last, so its release leads, and the server must wait for its results.
                 peer = self._started(Contender(contender.program, contender.backlog), service, contender.peer)
                 self._wait_for_backlog(self._stack.enter_context(peer).database, contender)
-            self._post(contender, _WARM_UP_S)
+            self._post(contender, self._plan.seconds)  # It warms up the server and the broker.
 
         figures = self._post(contender, self._plan.seconds)
         if not figures["responses"]:

@@ -22,7 +22,7 @@ def script(monkeypatch):
 def test_the_pages_show_the_stored_results(script):
     results, pages = script("figures_results"), script("figures_pages")
     runs = json.loads(results.RESULTS.read_text(encoding="utf-8"))["runs"]
-    for path, text in pages.pages(runs, script("figures_services").stored()).items():
+    for path, text in pages.pages(runs, **script("figures_services").stored()).items():
         assert "<!-- figures: " in text
         assert text == path.read_text(encoding="utf-8"), "run `make figures ARGS=--render`"
     assert min(each.trials for each in results.comparisons(runs).values()) >= 3

@@ -8,7 +8,7 @@ from sqlalchemy.orm import declarative_base
 
 from totalorder.service.rows import statements
 from totalorder.service.rows.plain import plain_class
-from totalorder.service.rows.tables import Table
+from totalorder.service.rows.tables import Stored, Table
 from totalorder.service.rows.workspace import Workspace
 
 MAX_ID_CHARS = 200
@@ -134,7 +134,11 @@ class OwnTables:
 
 
 class Counters:
-    """The counters of one transaction, which one statement loads. A State changes its own as rows."""
+    """The counters of one transaction, which one statement loads. A State changes its own as rows.
+
+    Attributes:
+        rows: After `put`, the rows that are known.
+    """
 
     def __init__(self, workspace: Workspace, own: OwnTables) -> None:
         self._workspace = workspace
@@ -143,6 +147,7 @@ class Counters:
         workspace.load(self._rows, own.counter_names)
         self._stored = {name: row["value"] if (row := self._rows.known[name]) else 0 for name in own.counter_names}
         self.values: dict[str, int] = self._stored.copy()
+        self.rows: dict[str, Stored | None] = {}
 
     def put(self) -> None:
         """Give the changed values to the workspace, which writes them."""
@@ -151,6 +156,7 @@ class Counters:
         for name, value in changed.items():
             self._workspace.put(self._rows, name, {"name": name, "value": value})
 
-        rows = {name: row for name in self._numbered if (row := self._rows.known.get(name)) is not None}
+        self.rows = self._rows.known.copy()
+        rows = {name: row for name in self._numbered if (row := self.rows[name]) is not None}
         moved = {name: row["value"] for name, row in rows.items() if 0 < row["value"] != self._stored[name]}
         statements.follow_counters(self._workspace.connection, {self._numbered[name]: moved[name] for name in moved})

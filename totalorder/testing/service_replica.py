@@ -100,7 +100,7 @@ class ServiceCopies:
 
 
 class _Copy:
-    """Each event is a request, so that the copy stores its result. The domain's clock stands still."""
+    """Each event is a request, so that the copy stores its result. The domain's clock is frozen."""
 
     def __init__(self, copies: ServiceCopies, domain: MemoryDomain, path: Path, schedule: Schedule) -> None:
         self._copies = copies

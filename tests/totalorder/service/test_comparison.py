@@ -361,7 +361,7 @@ def test_a_switch_needs_the_code_on_every_replica_or_force(domain, pair, replica
     assert "Not ready for the rules 2. ledger.us: Its code has rules=1" in output
     domain.publish("events", {"to": "ann", "amount": 10})
 
-    code, output = command("switch", "--to=2", "--force")
+    code, output = command("switch", "--to=2", "--force", "--timeout=8")
     assert code == 1
     assert "not confirmed by ledger.us" in output
     domain.publish("events", {"to": "ann", "amount": 10})

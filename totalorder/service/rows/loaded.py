@@ -1,4 +1,4 @@
-"""The rows and groups that one transaction has loaded. Nothing is kept between transactions."""
+"""The rows and groups that one transaction has loaded."""
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import lru_cache

@@ -109,6 +109,8 @@ class Applier:
             self.kept = count_kept(connection, database.own.kept)
         self._batch_size = program.settings.batch_size
         self._constraints: dict[Table, Constraints] = {}
+        self._counters: dict[str, Stored | None] = {}
+        """Their rows, if the last transaction has committed. Its position proves that no other has followed."""
         self._needs_exact_values = False
         self._schema_due_at = 0.0
         self._migration_due_at = 0.0
@@ -191,6 +193,7 @@ class Applier:
         """Commit a prefix of the events with their position, and return its length."""
         opened: Any = self._store.transaction(is_async=False)
         connection, is_kept = opened.connection, False
+        counters, self._counters = self._counters, {}
         try:
             if time.monotonic() >= self._schema_due_at:
                 self._constraints = self._database.read_constraints(connection)
@@ -201,6 +204,7 @@ class Applier:
 
             own, doubted = self._database.own.all, self._program.doubted
             workspace = Workspace(connection, self._constraints, own, doubted, is_alone=len(events) == 1)
+            workspace.by_table[self._database.own.counters].known.update(counters)
             next_tick_ms = None if self._chores.next_tick is None else self._chores.next_tick.time_ms
             batch = MessageBatch(self._program, workspace, events, facts, self._limits.timers, next_tick_ms)
             database_errors: tuple[type[Exception], ...] = (*self._store.failures, StoreUnavailable, CommitUnknown)
@@ -224,6 +228,7 @@ class Applier:
                     end()
 
         self.kept = kept
+        self._counters = batch.calls.counters.rows
         self._gate.note_commit(run, batch.topics)
         self._note_committed(applied, batch)
         self._limits.note_commit(count, len(events), is_quick=batch.is_quick)
