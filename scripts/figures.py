@@ -99,7 +99,7 @@ def main() -> None:
             nargs="*",
             type=Path,
             metavar="FILE",
-            help=f"replace only the result of `bench {benchmark}`: measure it, or read its JSON output from these files",
+            help=f"replace only the result of `bench {benchmark}`: measure it, or read its JSON from these files",
         )
     arguments = parser.parse_args()
 

@@ -64,7 +64,7 @@ class MarketBacklog:
         for event in self.payloads():
             getattr(market, "settle" if event["kind"] in ("paid", "cancelled") else event["kind"])(**event)
 
-        numbered = {
+        numbered: dict[str, list[Any]] = {
             "SELECT id, order_id, kind FROM entries": market.entries,
             "SELECT id, email, spent FROM customers": market.customers,
             "SELECT id, product_id, price, quantity FROM lots": market.lots,

@@ -220,7 +220,8 @@ def apply_in_session(event: Event, session: Session) -> None:
 
 def new_market() -> to.Service:
     market = new_service(Base, outputs=[_PAID])
-    for handler in [apply_in_session] if environ["PROGRAM"] == Program.RELATED else [sign_up, restock, buy, settle]:
+    on_state: list[Any] = [sign_up, restock, buy, settle]
+    for handler in [apply_in_session] if environ["PROGRAM"] == Program.RELATED else on_state:
         market.on(topic("events"))(handler)
 
     @market.on_timer("expiry")

@@ -93,16 +93,18 @@ class Run(ABC):
         try:
             return None if self.is_old() else self._plans.of(statement)
         except Unserved as unserved:
-            return self._note_unserved(unserved)
+            self._note_unserved(unserved)
+            return None
 
     def answer(self, plan: Plan, binds: Sequence[BindParameter[Any]], given: Mapping[str, Any]) -> list[Any] | None:
         """Return a query's result as `answers.answer` does, or None if it needs a statement."""
         try:
             return answer(plan, binds, given, self) if self.workspace.need <= Need.PARENTS_FIRST else None
         except Unserved as unserved:
-            return self._note_unserved(unserved)
+            self._note_unserved(unserved)
+            return None
 
-    def _note_unserved(self, unserved: Unserved) -> Any:
+    def _note_unserved(self, unserved: Unserved) -> None:
         if unserved.args:
             self.workspace.why_slow.add(f"sends a query to the database, because {unserved}")
 

@@ -84,15 +84,15 @@ class ScratchState(SessionState):
         if not could_commit(self._workspace.connection):
             raise refused()
         self._earlier += self._effects
-        self._finish(changes)
+        self._start_next(changes)
 
     def _drop(self) -> None:
         self._run.failure = None
         self._session.rollback()
-        self._finish(None)
+        self._start_next(None)
         self._run.failure = None
 
-    def _finish(self, changes: Any) -> None:
+    def _start_next(self, changes: Any) -> None:
         self._connection.end_event(is_kept=changes is not None)
         super(SessionState, self)._end(changes)
         self._held.clear()

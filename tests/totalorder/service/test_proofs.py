@@ -248,8 +248,8 @@ def test_the_log_tells_once_why_a_handler_is_slow(domain, url, caplog):
         state.add(thing(id=number, name=str(number)))
 
     outcomes(domain, url, add, [1, 2, 3], models=[thing])
+    reason = "things has the constraint names, which only the database can check"
     assert [line for line in caplog.messages if line.startswith("the handler")] == [
         "the handler add sends a query to the database, because it has no equality on the first column of an index",
-        "the handler add writes its changes one by one, because things has the constraint names, which only the "
-        "database can check",
+        f"the handler add writes its changes one by one, because {reason}",
     ]

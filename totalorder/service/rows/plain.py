@@ -128,7 +128,7 @@ def why_not_plain(mapper: Mapper[Any]) -> str:
 
 def _may_construct(mapper: Mapper[Any]) -> bool:
     """Return whether a model's constructor works without its instrumentation."""
-    manager = mapper.class_manager
+    manager: Any = mapper.class_manager
     own_listeners = 1 + event.contains(mapper.class_, "init", _make_plain)  # the first is SQLAlchemy's
     defaults = [each.default for each in inspect.signature(manager.original_init).parameters.values()]
     has_markers = any(type(default).__module__.startswith("sqlalchemy") for default in defaults)

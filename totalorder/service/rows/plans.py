@@ -23,7 +23,8 @@ _MAX_PLANS = 2_048
 _CALLS_PER_CHANGE = 100
 """A value that changes less often is pinned."""
 _ORDERED_KINDS = (*RANGE_KINDS, "text", "uuid", "boolean")
-_RANGES = {operator.lt: operator.gt, operator.le: operator.ge, operator.ge: operator.le, operator.gt: operator.lt}
+_RANGES: dict[Any, Any] = {operator.lt: operator.gt, operator.le: operator.ge}
+_RANGES |= {mirrored: test for test, mirrored in _RANGES.items()}
 """Each has its mirror image."""
 _CONSTANTS = {Null: None, True_: True, False_: False}
 _UNDERSTOOD = {
@@ -96,7 +97,7 @@ class Plan:
         self.limit, self.offset = map(self._count, (statement._limit_clause, statement._offset_clause))
 
         self.summed = tuple(dict.fromkeys(each.field for each in self.aggregates if each.field is not None))
-        used = (*self.summed, *(each.field for each in (*self.conditions, *self.order)))
+        used = (*self.summed, *(each.field for each in self.conditions), *(each.field for each in self.order))
         self.names = frozenset(field.name for field in used)
         equal = {it.field: place for place, it in enumerate(self.conditions) if _is_equality(it)}
         is_by_key = len(equal) == len(self.conditions) and equal.keys() == set(self.table.key_fields)
@@ -166,7 +167,7 @@ class Plan:
 
         left, test, right = clause.left, clause.operator, clause.right
         if isinstance(left, BindParameter):
-            left, test, right = right, _RANGES.get(test, test), left  # type: ignore[call-overload]
+            left, test, right = right, _RANGES.get(test, test), left
         if type(right) in _CONSTANTS and (constant := _CONSTANTS[type(right)]) is not None:
             if test in (operator.eq, operators.is_):
                 return self._constant(left, operator.eq, constant)
@@ -227,13 +228,13 @@ class Plan:
             terms.append(Ordering(self._field(term.value), is_descending, has_nulls_first))
 
         unsorted = set(self.table.key_fields)
-        for term in (*terms, *map(Ordering, self.table.key_fields if self.model else self.columns)):
+        for each in (*terms, *map(Ordering, self.table.key_fields if self.model else self.columns)):
             if not unsorted:
                 return
-            if not term.field.codec.kind.startswith(_ORDERED_KINDS) or getattr(term.field.type, "collation", None):
-                raise Unserved(f"it sorts by {term.field.name}")
-            unsorted.discard(term.field)
-            yield term
+            if not each.field.codec.kind.startswith(_ORDERED_KINDS) or getattr(each.field.type, "collation", None):
+                raise Unserved(f"it sorts by {each.field.name}")
+            unsorted.discard(each.field)
+            yield each
 
     # --- its calls ----------------------------------------------------------------------------------------------------
 
@@ -241,7 +242,8 @@ class Plan:
         """Return the grouping for the values of the conditions, the value of the group, and the other conditions."""
         self._calls += 1
         equal: dict[Field, Any] = {}
-        pinned, others = [], []
+        pinned: list[Condition] = []
+        others: list[Condition] = []
         for place, (field, test, parameter) in enumerate(self.conditions):
             value = values[place]
             if self._last and value != self._last[place]:

@@ -137,7 +137,7 @@ class _Reader:
         comparable = frozenset(it.name for it in exact if it.is_exact and it.codec.kind.startswith(_EQUAL_KINDS))
         self.found = Provable(comparable, all(field.name in comparable for field in table.key_fields))
 
-    def _select(self, statement: str) -> Sequence[Row[Any]]:
+    def _select(self, statement: str) -> Sequence[Any]:
         return self._connection.execute(text(statement), {"oid": self._oid}).all()
 
     def _comparable(self, numbers: Sequence[int]) -> tuple[Field, ...]:
