@@ -27,7 +27,7 @@ _VALUES = {
         "code": [None, None, 1, *range(4, 10)],
         "count": [None, 0, 0, 1, 2, 3, 4, 6],
         "price": [None, "0.50", "1.25", "-1.25", "7"],
-        "word": [None, "a", "B", "é", "z"],
+        "word": [None, "a", "B", "é", "z", "ß", "x"],
         "flag": [None, True, False],
         "at": [None, 0, 1, 2],
         "color": [None, "RED", "GREEN"],
@@ -80,6 +80,7 @@ class KeysProgram(Program):
         items = self._model(
             "items",
             sa.CheckConstraint("count <= code AND price > -1.5"),
+            sa.CheckConstraint("length(word) < 2 AND word <> 'x' AND count IN (0, 1, 2, 3, 4, 5, 6)"),
             *[sa.CheckConstraint("count % 7 <> 6")] * self.has_other_check,
             *[sa.UniqueConstraint("team", "code")] * (self.unique == "declared"),
             id=integer(primary_key=True),

@@ -15,13 +15,13 @@ from totalorder.service.worker import applier
 SECRET = "DE89370400440532013000"
 
 
-def things(domain, url):
+def things(domain, url, **options):
     thing = model_with(iban=sa.Column(sa.String(30), unique=True))
 
     def add(order: dict, state):
         state.add(thing(**order))
 
-    service = service_of(domain, url, add, models=[thing])
+    service = service_of(domain, url, add, models=[thing], **options)
     domain.run_until_idle(service.run)
     return service
 
@@ -81,7 +81,7 @@ def test_the_level_debug_shows_the_whole_error(domain, url, caplog):
 
 @on(*ALL)
 def test_a_violation_is_logged_without_its_key(domain, url, caplog):
-    service = things(domain, url)
+    service = things(domain, url, batch_size=1)  # a batch would find it in memory
     for number in range(2):
         domain.publish("events", {"id": number, "iban": SECRET})
     with caplog.at_level(logging.INFO):

@@ -13,7 +13,7 @@ from sqlalchemy.orm import MANYTOONE, NO_VALUE, Mapper, Session, registry, scope
 from totalorder.errors import Error, SettingsError
 from totalorder.service.rows.columns import Unsupported
 from totalorder.service.rows.defaults import Constant, Make, make_of_function
-from totalorder.service.rows.plain import is_constructed, plain_class, why_not_built, why_not_plain
+from totalorder.service.rows.plain import has_flush_listeners, is_constructed, plain_class, why_not_built, why_not_plain
 from totalorder.service.rows.tables import Field, Table, declare_remedy, parents_first, refusal, refuse_all
 
 _FROM_FACTORY = "totalorder.from_factory"
@@ -122,6 +122,7 @@ class Models:
 
     Attributes:
         why_session: Why every handler needs a Session, if they do.
+        flushes_alone: Whether every statement during a flush is SQLAlchemy's own.
         constructed: The argument of `construct_plain` outside a Session.
         unrelated: The parent and the child of each foreign key that has no relationship.
 
@@ -151,6 +152,7 @@ class Models:
         self.unrelated: list[tuple[Mapper[Any], Mapper[Any]]] = []
         self.constructed: dict[type, type] = {}
         self.has_listeners = False
+        self.flushes_alone = False
         self.why_session = ""
         self.include(given)
 
@@ -188,6 +190,8 @@ class Models:
 
         dispatch: Any = self.maker().dispatch
         self.has_listeners = any(getattr(dispatch, name) for name in dispatch._event_names)
+        mappers = [model.mapper for model in self.by_class.values()]
+        self.flushes_alone = not self.has_listeners and not any(map(has_flush_listeners, mappers))
         if self.has_listeners or self.scope is not None or self.context is not None:
             self.why_session = "the application's sessions have listeners, a scope or a context"
 

@@ -107,6 +107,11 @@ def why_not_built(mapper: Mapper[Any]) -> str:
     return next((why for why, applies in reasons.items() if applies), "")
 
 
+def has_flush_listeners(mapper: Mapper[Any]) -> bool:
+    """Return whether a flush of a model runs the application's code."""
+    return any(getattr(mapper.dispatch, name) for name in _FLUSH_EVENTS)
+
+
 def why_not_plain(mapper: Mapper[Any]) -> str:
     """Return what a plain row of a model would miss, or nothing."""
     model: Any = mapper.class_
@@ -114,7 +119,7 @@ def why_not_plain(mapper: Mapper[Any]) -> str:
     has_hooks = model.__setattr__ is not object.__setattr__ or model.__getattribute__ is not object.__getattribute__
     reasons = {
         "has a version counter": mapper.version_id_col is not None,
-        "has a listener of flushes": any(getattr(mapper.dispatch, name) for name in _FLUSH_EVENTS),
+        "has a listener of flushes": has_flush_listeners(mapper),
         "has a validator or a listener of an attribute": any(
             each.dispatch.set or each.dispatch.init_scalar for each in attributes
         ),

@@ -12,10 +12,10 @@ from typing import Any, NamedTuple
 from sqlalchemy import BinaryExpression, BindParameter, BooleanClauseList, False_, Label, Null, Select, True_
 from sqlalchemy.sql import elements, functions, operators
 
+from totalorder.service.rows.checks import RANGE_KINDS
 from totalorder.service.rows.columns import Convert, Unfit, base_of, codec_of, is_converted
 from totalorder.service.rows.groups import Condition, Grouping, is_in, is_number
 from totalorder.service.rows.models import Model, Models
-from totalorder.service.rows.provable import RANGE_KINDS
 from totalorder.service.rows.queries import Term
 from totalorder.service.rows.tables import Field, Table
 
@@ -309,7 +309,7 @@ def _table_of(statement: Any, models: Models) -> Table:
     sql = next((each for each in sides if each is not None), None)
     table = models.tables.get(getattr(sql, "fullname", ""))
     if table is None or table.model is None or not table.is_exact or not table.has_key:
-        raise Unserved("it does not start with a comparison in a model of one table without custom types")
+        raise Unserved("it does not start with a condition on a model, or that has several tables or a custom type")
 
     mapper = models.of(table.model).mapper
     if mapper.polymorphic_on is not None or len(mapper.self_and_descendants) > 1:

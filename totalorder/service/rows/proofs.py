@@ -104,8 +104,10 @@ class Prover:
         if own.ordered and (name := _first_reading(own.ordered, before, after)):
             raise _Unproved(f"has the constraint {name}, which only the database can check")
 
-        for name, (left, test, right, constant), rejects in own.checks:
+        for name, (left, takes_length, test, right, constant), rejects in own.checks:
             first, second = after[left], constant if right is None else after[right]
+            if takes_length and first is not None:
+                first = len(first)
             if first != first or second != second:  # an existing row may have NaN
                 raise _Unproved
             if first is not None and second is not None and not test(first, second):

@@ -4,24 +4,18 @@ Each catalog entry must be of a known form. Any other is left to the database, w
 """
 
 import operator
-import re
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field as default
-from decimal import Decimal
 from typing import Any, NamedTuple
 
 from sqlalchemy import CheckConstraint, Connection, Index, Row, UniqueConstraint, text
 
+from totalorder.service.rows.checks import Comparison, comparisons_in
 from totalorder.service.rows.declarations import declared_in, sql_of
-from totalorder.service.rows.groups import Grouping, is_number
+from totalorder.service.rows.groups import Grouping
 from totalorder.service.rows.tables import Field, Table
 
 _EQUAL_KINDS = ("integer", "numeric", "text", "uuid", "boolean", "enum", "date", "time")
-RANGE_KINDS = ("integer", "numeric", "date", "time")
-_TESTS = {"<": operator.lt, "<=": operator.le, "=": operator.eq, ">=": operator.ge, ">": operator.gt}
-_TESTS |= {"<>": operator.ne, "!=": operator.ne}
-_CAST_NUMBER = re.compile(r"\((\d+)\)::(?:numeric|bigint)|'(-?\d+(?:\.\d+)?)'::(?:numeric|integer|bigint)")
-_COMPARISON = re.compile(r'\s*("?)(\w+)\1\s*([<>!=]+)\s*(?:(-?\d+(?:\.\d+)?)|("?)(\w+)\5)\s*')
 
 _TABLE = """
 SELECT oid FROM pg_class c WHERE oid = to_regclass(:qualified) AND relkind = 'r'
@@ -49,15 +43,6 @@ SELECT conname AS name, CAST(contype AS text) AS kind, conrelid AS child, confre
 FROM pg_constraint WHERE :oid IN (conrelid, confrelid) AND contype NOT IN ('p', 'u', 'n') ORDER BY 1
 """
 """A constraint that is not enforced is not validated either."""
-
-
-class Comparison(NamedTuple):
-    """A part of a CHECK. It compares an attribute with another one, or else with a constant."""
-
-    left: str
-    test: Callable[[Any, Any], bool]
-    right: str | None
-    constant: object
 
 
 class Check(NamedTuple):
@@ -200,34 +185,16 @@ class _Reader:
         return key._replace(parent=parent.table, refuses_delete=found.refuses_delete)
 
     def _add_check(self, found: Row[Any]) -> None:
-        comparisons = list(self._comparisons(found.expression))
-        if not found.is_plain or None in comparisons:
+        fields = {name: field for name, field in self._by_column.items() if field.name in self.found.comparable}
+        comparisons = comparisons_in(found.expression, fields) if found.is_plain else None
+        if comparisons is None:
             self.found.row_checks[found.name] = self._names(found.columns if found.is_plain else None)
             return
 
         checks = declared_in(self.table, "postgresql", CheckConstraint)
-        parsed = [list(self._comparisons(sql_of(each, self._connection.dialect))) for each in checks]
-        declared = [comparison for each in parsed if None not in each for comparison in each]
-        self.found.checks += [Check(found.name, each, each in declared) for each in comparisons if each is not None]
-
-    def _comparisons(self, sql: str) -> Iterator[Comparison | None]:
-        """Yield the parts between the ANDs of an expression, with None for each that is not a simple comparison."""
-        bare = re.sub("[()]", " ", _CAST_NUMBER.sub(lambda found: found[1] or found[2], sql))
-        for part in re.split(r"(?i)\bAND\b", bare):
-            found = _COMPARISON.fullmatch(part)
-            yield None if found is None else self._comparison(*found.group(2, 3, 6, 4))
-
-    def _comparison(self, column: str, sign: str, other: str | None, number: str | None) -> Comparison | None:
-        left, right = self._by_column.get(column), self._by_column.get(other or "")
-        if left is None or sign not in _TESTS or left.name not in self.found.comparable:
-            return None
-        if number is not None and is_number(left):
-            return Comparison(left.name, _TESTS[sign], None, Decimal(number) if "." in number else int(number))
-
-        is_alike = right is not None and right.name in self.found.comparable and right.codec.kind == left.codec.kind
-        if right is not None and is_alike and left.codec.kind.startswith(RANGE_KINDS):
-            return Comparison(left.name, _TESTS[sign], right.name, None)
-        return None
+        texts = [sql_of(each, self._connection.dialect) for each in checks]
+        declared = [each for sql in texts for each in comparisons_in(sql, fields) or ()]
+        self.found.checks += [Check(found.name, each, each in declared) for each in comparisons]
 
 
 def _key(name: str, table: Table, fields: tuple[Field, ...], *, rejects: bool) -> Key:

@@ -12,6 +12,7 @@ from totalorder.service.rows.proofs import Prover
 from totalorder.service.rows.tables import Stored, Table
 from totalorder.service.rows.writer import Need, Writer
 
+_MAX_FORGETS = 3
 _MAX_SAVEPOINTS = 48
 """PostgreSQL slows down when a transaction has more than 64."""
 
@@ -47,6 +48,7 @@ class Workspace(Writer):
         for table, constraints in models.items():
             self.include(table, constraints)
 
+        self._forgets = 0
         self._savepoints = 0
         self._event_savepoint: NestedTransaction | None = None
 
@@ -114,7 +116,8 @@ class Workspace(Writer):
     def forget_models(self) -> None:
         """See Writer."""
         self.loader.forget(self.by_name.values())
-        self.keeps_groups = False
+        self._forgets += 1
+        self.keeps_groups &= self._forgets <= _MAX_FORGETS
 
     # --- changing -----------------------------------------------------------------------------------------------------
 

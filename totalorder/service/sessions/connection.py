@@ -36,6 +36,7 @@ class EventConnection(Connection):
     """It shares the driver's connection with a workspace, and never ends the real transaction.
 
     Attributes:
+        is_flushing: Whether the statements are known to be a flush's. Those of link tables have no other sign of that.
         proved: The last violation that memory had foreseen, and that every replica's database therefore raises.
     """
 
@@ -50,6 +51,7 @@ class EventConnection(Connection):
         self._has_returned = False
         self._has_savepoints = False
         self._shows_violations = False
+        self.is_flushing = False
         self.proved: Exception | None = None
         self._aborted: Exception | None = None
         """The error of a write or a statement, until the handler rolls back."""
@@ -103,7 +105,7 @@ class EventConnection(Connection):
                 write,
                 parameters,
                 lambda own: run(statement, own, execution_options=execution_options),
-                is_flush="compiled_cache" in (execution_options or ()),
+                is_flush=self.is_flushing or "compiled_cache" in (execution_options or ()),
             )
         except Exception as error:
             self._aborted = error

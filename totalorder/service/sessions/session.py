@@ -74,7 +74,12 @@ class EventSession(Session):
     def flush(self, objects: Any = None) -> None:
         """See Session."""
         self._event.flag_json()
-        super().flush(objects)
+        connection = self._event.connection
+        was_flushing, connection.is_flushing = connection.is_flushing, self._event.models.flushes_alone
+        try:
+            super().flush(objects)
+        finally:
+            connection.is_flushing = was_flushing
 
     def _register_altered(self, states: Iterable[Any]) -> None:
         """A bulk UPDATE passes the rows that it has matched."""

@@ -113,6 +113,12 @@ class Writes:
         Returns None if the database must check it now. Raises Violation.
         """
         workspace = self._workspace
+        provable = write.rows.constraints.provable
+        unproved = [*provable.row_checks, *provable.ordered] if provable and write.statement.is_insert else []
+        if unproved and not may_fail_later:  # a proof of its other keys would only cost statements
+            workspace.why_slow.add(f"sends its flushes at once, because only the database can check {unproved[0]}")
+            return None
+
         count, need = len(workspace.staged), workspace.need
         is_staged = False
         try:
@@ -126,7 +132,9 @@ class Writes:
 
         self.journal += write.changes
         context = SimpleNamespace(compiled=_NO_DEFAULTS, compiled_parameters=write.sets, executemany=write.is_many)
-        return SimpleNamespace(context=context, rowcount=len(write.sets), returned_defaults=None)
+        return SimpleNamespace(
+            context=context, rowcount=len(write.sets), returned_defaults=None, supports_sane_multi_rowcount=lambda: True
+        )
 
     def execute(self, write: Write, run: Callable[[Any], Any]) -> Any:
         """Call `run` with the parameters, and return its result. The database must have all earlier changes."""
