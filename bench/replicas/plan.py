@@ -186,7 +186,7 @@ class Plan:
         ]
 
     def _schema_rows(self) -> list[Row]:
-        payments = replace(self._uniform, prefix="constrained.", has_references=True)
+        payments = replace(self._uniform, prefix="constrained.", events=self.events // 2, has_references=True)
         bank = Contender(Program.SERVICE, payments, feature=Feature.CONSTRAINTS)
         violations = replace(bank, backlog=replace(payments, prefix="violations.", has_violations=True))
         constraints = {
@@ -213,7 +213,7 @@ class Plan:
         }
 
         accounts = self.old_rows // 100 // OLD_GROUP
-        spread = replace(sums, prefix="rows.", accounts=accounts, events=4 * accounts)
+        spread = replace(sums, prefix="rows.", accounts=accounts, events=2 * accounts)
         large, small = (replace(limit, backlog=replace(spread, old_rows=self.old_rows // share)) for share in (1, 100))
         title = f"Time for a payment with a sum: {self.old_rows:,} rows : {self.old_rows // 100:,}"
         return [

@@ -13,6 +13,7 @@ from services.running import model_with, outcomes, service_of
 from sqlalchemy.orm import Session
 
 from totalorder.service.rows import loaded
+from totalorder.service.worker.applier import Applier
 
 pytestmark = pytest.mark.slow
 ROWS = [
@@ -98,7 +99,7 @@ CASES = {
     ),
     "a parent that comes later": ([item(4, team=7), team(7)], [0], {}),
     "a parent that is known to be missing": ([drop("teams", 7), item(4, team=7), team(7)], [1], {}),
-    "a new parent": ([team(7), item(4, team=7), ask(7, 7)], [], {}),
+    "a new parent": ([item(1), item(5), team(7), item(4, team=7), ask(7, 7)], [], {}),
     "a later parent in the same table": ([team(7), team(8), team(7, parent=8)], [], {"reference": "null"}),
     "a row that is its own parent": ([team(7, parent=7), team(8, parent=7)], [], {"reference": "null"}),
     "a parent of two columns": (
@@ -154,9 +155,13 @@ CASES = {
 
 @pytest.mark.parametrize("takes_session", [False, True])
 @pytest.mark.parametrize("case", CASES)
-def test_a_batch_decides_as_single_transactions_do(case, takes_session, databases):
+def test_a_batch_decides_as_single_transactions_do(case, takes_session, databases, monkeypatch):
     events, expected, chosen = CASES[case]
+    errors, narrow = [], Applier._narrow
+    monkeypatch.setattr(Applier, "_narrow", lambda *arguments: errors.append(arguments[1]) or narrow(*arguments))
+
     assert rejected(databases, events, takes_session=takes_session, **chosen) == expected
+    assert expected or not errors, "the database must accept the merged writes of valid events"
 
 
 def test_a_session_undoes_what_it_has_staged_or_sent(databases):
@@ -170,7 +175,8 @@ def test_a_session_undoes_what_it_has_staged_or_sent(databases):
 
 def test_a_group_that_is_too_large_is_a_statement(databases, monkeypatch):
     monkeypatch.setattr(loaded, "MAX_GROUP_ROWS", 1)
-    assert rejected(databases, [item(4, team=1), item(5, team=1), ask(7), ask(ALL_ITEMS), ask(ALL_ITEMS, 2)]) == []
+    more = ["INSERT INTO items (id, team) VALUES (4, 1), (5, 1)"]
+    assert rejected(databases, [item(6, team=1), ask(ALL_ITEMS), ask(ALL_ITEMS, 2)], statements=more) == []
 
 
 @on("postgresql")
