@@ -50,11 +50,9 @@ _IN_README = (
 )
 """The figures that the project's README repeats."""
 _SERVICE_HEADLINE = {
-    "constrained": ("A bank on a backlog, payments/s", "hand-written bulk SQL"),
-    "market": ("A marketplace with queries on a backlog, events/s", "an ORM consumer"),
-    "market-session": ("The same with relationships and a Session", "an ORM consumer"),
-    "requests": ("The bank over HTTP with 64 clients, payments/s", "an ORM service without Kafka"),
-    "request": ("The same with one client, ms", "an ORM service without Kafka"),
+    "constrained": "A bank's backlog, beside hand-written bulk SQL",
+    "market": "A marketplace's backlog, beside an ORM consumer",
+    "requests": "The bank over HTTP, beside an ORM service",
 }
 _PREFERRED = {"latency 4 iterator 20000 p50_ms": "services latency"}
 """The headline shows these figures of `run` instead, if they are stored."""
@@ -183,11 +181,8 @@ def _bank(result: Run) -> str:
 
 
 def _service(result: Run) -> str:
-    rows = [
-        [label, *_cells(figures_services.comparison(result["rows"][name])), baseline]
-        for name, (label, baseline) in _SERVICE_HEADLINE.items()
-    ]
-    return _table(("Measure", "`Service`", "Baseline", "Ratio", "The baseline is"), rows)
+    found = {label: figures_services.comparison(result["rows"][name]) for name, label in _SERVICE_HEADLINE.items()}
+    return _table(("Events/s", "`Service`", "Baseline", "Ratio"), [[label, *_cells(it)] for label, it in found.items()])
 
 
 _SERVICES_BLOCKS = {
