@@ -1,6 +1,6 @@
 """Run the programs and commands of the quick start and the replay guide, as written, on a real broker.
 
-In CI, tests/deployment/test_install.py runs the same program from the README, and the tutorial runs `dev`.
+The README has the same program. tests/deployment/test_install.py runs its commands.
 """
 
 import os
@@ -71,7 +71,6 @@ def running_dev(folder: Path) -> Iterator[str]:
         dev.wait(START_BOUND_S)
 
 
-@pytest.mark.long
 @pytest.mark.usefixtures("without_confluent")
 def test_the_documented_commands_and_programs_run_on_dev(tmp_path: Path) -> None:
     block = block_with('id="billing"')  # test_apis.py runs the other examples
