@@ -11,7 +11,7 @@ much as a remedy would, the first of these that applies is tried:
 
 import time
 from collections import Counter, defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import compress
 from typing import Any
 
@@ -52,10 +52,11 @@ class Lookahead:
 
     def load_guesses(self) -> None:
         """Load the rows whose keys are in the payloads."""
-        self._prefetcher.load(self._workspace, self._by_topic(0))
+        parts = self._payloads.sketches() if self._prefetcher.trusts_json else self._payloads.parts()
+        self._prefetcher.load(self._workspace, self._by_topic(parts))
 
-    def _by_topic(self, start: int) -> Iterator[tuple[str, list[Any]]]:
-        for first, part in self._payloads.parts(start):
+    def _by_topic(self, parts: Iterable[tuple[int, list[Any]]]) -> Iterator[tuple[str, list[Any]]]:
+        for first, part in parts:
             topics = self._payloads.topics[first : first + len(part)]
             for topic in set(topics):
                 yield topic, list(compress(part, map(topic.__eq__, topics)))
@@ -69,11 +70,13 @@ class Lookahead:
             if not self._load_guessed(lookup, key, payload) and not self._load_relatives(lookup, key):
                 self._queries += 1
 
-        work = index + _PER_SELECT * self._calls.selects
-        if self._queries >= _MIN_MISSES and self._queries * _PER_QUERY > work - self._queries_from:
+        if self._queries >= _MIN_MISSES and self._queries * _PER_QUERY > self._work() - self._queries_from:
             self._find_rows(range(index + 1, len(self._payloads.topics)))
             self._queries = 0
-            self._queries_from = index + _PER_SELECT * self._calls.selects
+            self._queries_from = self._work()
+
+    def _work(self) -> int:
+        return self._calls.index + _PER_SELECT * self._calls.selects
 
     def _load_guessed(self, lookup: Lookup, key: Any, payload: object) -> bool:
         """Return whether the payload has the key. Only primary keys are loaded before their first miss."""
@@ -84,12 +87,14 @@ class Lookahead:
             return False
 
         if isinstance(lookup, Rows):
-            is_due = is_new
+            is_due = is_new or self._prefetcher.trusts_json
+            self._prefetcher.trusts_json &= is_new
         else:
             is_due = self._missed[fields] * _PER_QUERY > index and self._loads[fields] < _MAX_LOADS
             self._loads[fields] += is_due
         if is_due:
-            self._workspace.preload(lookup, self._prefetcher.keys_for(lookup, self._by_topic(index + 1)))
+            later = self._by_topic(self._payloads.parts(index + 1))
+            self._workspace.preload(lookup, self._prefetcher.keys_for(lookup, later))
         return True
 
     def _load_relatives(self, lookup: Lookup, key: Any) -> bool:

@@ -30,10 +30,15 @@ class _Guess(NamedTuple):
 
 
 class Prefetcher:
-    """It lasts as long as the worker."""
+    """It lasts as long as the worker.
+
+    Attributes:
+        trusts_json: Whether the JSON has had the keys as the payloads do, without an alias or a conversion.
+    """
 
     def __init__(self) -> None:
         self._guesses: defaultdict[str, list[_Guess]] = defaultdict(list)
+        self.trusts_json = True
 
     def learn(self, topic: str, payload: object, lookup: Lookup, key: Any) -> bool:
         """Note that the handler of this payload needed a key or a group. Returns whether that has given a new guess."""
