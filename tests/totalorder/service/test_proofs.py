@@ -60,6 +60,13 @@ CASES = {
     "another CHECK on a row that is deleted": ([item(3, count=6), drop("items", 3)], [0], {"has_other_check": True}),
     "a unique value of the same batch": ([team(4, name="c"), team(5, name="c"), team(4, name=None)], [1], {}),
     "a unique value of the database": ([team(3, name="a"), team(3, name="c")], [0], {}),
+    "a new row with a unique value of the database": ([team(4, name="a"), team(5, name="c")], [0], {}),
+    "a unique value whose holder leaves later": ([team(4, name="a"), team(1, name=None)], [0], {}),
+    "a unique value of the database on a row that is deleted": (
+        [team(4, name="a"), drop("teams", 4), team(5, name="c")],
+        [0],
+        {},
+    ),
     "a unique value that changes hands": ([team(1, budget=2), team(2, name=None), team(1, name="b")], [], {}),
     "a unique value that changes hands in one event": (
         [team(1, budget=2), (team(2, name=None), team(1, name="b"))],

@@ -34,10 +34,10 @@ class EventKeys:
 
         bases = []
         for part in parts:
-            used, places = np.unique(part.source, return_inverse=True)
-            sources = map(part.sources.__getitem__, used.tolist())
-            own = [self._base((source.topic, source.topic_id, source.partition)) for source in sources]
-            bases.append(np.array(own, np.uint64)[places])
+            places = part.source.tolist()
+            sources = {place: part.sources[place] for place in set(places)}  # NumPy's sort would release the GIL
+            own = {place: self._base((it.topic, it.topic_id, it.partition)) for place, it in sources.items()}
+            bases.append(np.fromiter(map(own.__getitem__, places), np.uint64))
         return np.concatenate(bases) + events.offset.astype(np.uint64)
 
     def _of_event(self, event: Event) -> int:

@@ -1,8 +1,8 @@
 """`Prover`: checks a change in memory, as PostgreSQL would if it had all earlier ones. It affects only speed.
 
 A proof may need a fact that is not loaded, such as whether a unique value is free. The usual answer is then *assumed*,
-and one statement checks all assumptions before the next write. If one was wrong, the batch starts again, and that
-constraint is *doubted* from then on: its facts are loaded like rows.
+and the next write, or one statement before it, checks all assumptions. If one was wrong, the batch starts again, and
+that constraint is *doubted* from then on: its facts are loaded like rows.
 """
 
 from collections.abc import Callable, Container, Mapping, Sequence

@@ -86,7 +86,8 @@ def load_totals(connection: Connection, grouping: Grouping, values: Sequence[Any
 def pipeline(connection: Connection) -> Iterator[None]:
     """During a block, send statements without waiting for their results, if the driver can."""
     dialect: Any = connection.dialect
-    driver: Any = connection.connection.driver_connection
+    # A position store's subclass would spend a round trip on noting that a handler may have used the driver.
+    driver: Any = vars(Connection)["connection"].fget(connection).driver_connection
     if dialect.driver != "psycopg" or driver.pgconn.pipeline_status:
         yield
         return

@@ -13,7 +13,7 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager, nullcontext
 from enum import IntEnum
-from itertools import groupby
+from itertools import groupby, repeat
 from typing import Any, NamedTuple
 
 from sqlalchemy import Connection
@@ -203,6 +203,7 @@ class Writer:
 
     def flush(self) -> None:
         """Write all kept changes."""
+        self._leave_to_inserts(self.by_name.values())
         self.check_assumed()
         with statements.pipeline(self.connection):
             self.flush_models()
@@ -218,6 +219,18 @@ class Writer:
         """Raise Misjudged if an assumption is wrong."""
         if self.assumed:
             _write(self.connection, self._take_assumed(), [])
+
+    def _leave_to_inserts(self, tables: Iterable[Rows]) -> None:
+        """Drop the assumptions that a unique value is free, if the next write inserts it and could free no value."""
+        for rows in tables if self.assumed else ():
+            if rows.constraints.provable is None or rows.table.name in self._stepped or any(rows.merged.values()):
+                continue
+            for unique in rows.constraints.provable.uniques:
+                if pairs := self.assumed.pop((unique.name, unique.holders), None):
+                    inserted = filter(None, map(rows.known.__getitem__, rows.merged))
+                    pairs.difference_update(zip(map(unique.value_of, inserted), repeat(0)))
+                if pairs:
+                    self.assumed[unique.name, unique.holders] = pairs
 
     def flush_tables(self, names: Collection[str]) -> None:
         """Write the kept changes that a query of these tables must see."""
@@ -285,8 +298,9 @@ class Writer:
 
         connection = self.connection
         self._thread = self._thread or ThreadPoolExecutor(1, "totalorder-writer")
-        writes = self._take(self._with_prerequisites([rows]))
-        self._early = self._thread.submit(_write, connection, self._take_assumed(), writes)
+        chosen = self._with_prerequisites([rows])
+        self._leave_to_inserts(chosen)
+        self._early = self._thread.submit(_write, connection, self._take_assumed(), self._take(chosen))
 
     def _drop_unwritten(self, tables: Iterable[Rows]) -> None:
         self.unstage()

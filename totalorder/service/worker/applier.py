@@ -280,9 +280,7 @@ class Applier:
 
     def _recover(self, error: Exception, events: EventBatch[Event], attempts: _Attempts) -> bool:
         """Prepare the next attempt. Returns False if the subscriber must end instead."""
-        if isinstance(error, Misjudged):
-            self._program.doubted.add(error.constraint)
-        if isinstance(error, StartAgain | Misjudged):
+        if isinstance(error, StartAgain) or self._doubt(error, len(events)):
             return True
         if not is_violation(error):
             self._schema_due_at = 0.0
@@ -306,6 +304,17 @@ class Applier:
         if isinstance(error, NeedsRelease):
             return tried_s < min(self._hold.age_s() - tried_s, RELEASE_YIELD_S)
         return tried_s < YIELD_S
+
+    def _doubt(self, error: Exception, size: int) -> bool:
+        """Stop assuming that a constraint holds, if it may have failed the batch. Returns whether to try it again."""
+        doubted = self._program.doubted
+        if isinstance(error, Misjudged):
+            doubted.add(error.constraint)
+            return True
+        if not is_violation(error) or (name := constraint_of(error)) in doubted:
+            return False
+        doubted.add(name)
+        return size > 1
 
     def _narrow(self, error: Exception, size: int) -> bool:
         """Make the next batch smaller if the first event may be innocent. Returns whether it has."""
@@ -339,7 +348,6 @@ class Applier:
         self._gate.note_doubt(self._gate.failure_at(events))
         attempts.is_local = not self._gate.is_shared()
         attempts.refusals.append(refused(error))
-        self._program.doubted.add(constraint_of(error))
 
     def _wait(self, error: Exception, failures: int) -> bool:
         """Report a failure, and wait until the next attempt. Returns False if the subscriber has stopped."""
