@@ -182,7 +182,7 @@ class Plan:
             ),
             Row("memory", "memory", memory, service(large), service(small), 1.2, 1, figure="peak_mb"),
             Row("quix", "quix", "Backlog, deposits/s : Quix Streams", service(deposits), quix),
-            Row("against", "against", "Backlog, payments/s : the other release", service(uniform), earlier, 0.75, 1),
+            Row("against", "against", "Backlog, payments/s : the other release", service(uniform), earlier, 0.9, 1),
         ]
 
     def _schema_rows(self) -> list[Row]:

@@ -107,14 +107,15 @@ class Batch(ABC):
         `refusals` has each time that the database has refused the changes of the first event, which is then alone.
         """
         self._check_rules(self.calls.rules())
-        if ids := [request.id for request in self._requests.values() if isinstance(request, Request)]:
-            self._log = RequestLog(self._workspace, self._program.own, self.calls.counters, ids)
-
         parts = self._payloads.parts()
         first = self._parse(parts)
         if refusals:
             self._note_refusals(first, refusals)
-        self._lookahead.load_guesses()
+
+        ids = [request.id for request in self._requests.values() if isinstance(request, Request)]
+        self._lookahead.load_guesses({self._workspace.by_table[self._program.own.requests]: ids})
+        if ids:
+            self._log = RequestLog(self._workspace, self._program.own, self.calls.counters, ids)
         payloads = chain(first, chain.from_iterable(part for _, part in parts))
 
         with closing(self._workspace), closing(self.calls), calling_handlers(self.calls.need_session):

@@ -11,7 +11,7 @@ much as a remedy would, the first of these that applies is tried:
 
 import time
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import compress
 from typing import Any
 
@@ -50,10 +50,10 @@ class Lookahead:
         self._missed: Counter[tuple[Field, ...]] = Counter()
         self._loads: Counter[tuple[Field, ...]] = Counter()
 
-    def load_guesses(self) -> None:
-        """Load the rows whose keys are in the payloads."""
+    def load_guesses(self, needed: Mapping[Rows, list[Any]]) -> None:
+        """Load the rows whose keys are in the payloads. See `Prefetcher.load`."""
         parts = self._payloads.sketches() if self._prefetcher.trusts_json else self._payloads.parts()
-        self._prefetcher.load(self._workspace, self._by_topic(parts))
+        self._prefetcher.load(self._workspace, self._by_topic(parts), needed)
 
     def _by_topic(self, parts: Iterable[tuple[int, list[Any]]]) -> Iterator[tuple[str, list[Any]]]:
         for first, part in parts:

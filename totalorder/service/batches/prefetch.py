@@ -59,13 +59,15 @@ class Prefetcher:
             guesses.append(guess)
         return is_new
 
-    def load(self, workspace: Workspace, payloads: ByTopic) -> None:
-        """Load the rows whose primary keys some payloads probably need."""
+    def load(self, workspace: Workspace, payloads: ByTopic, needed: Mapping[Rows, list[Any]]) -> None:
+        """Load the rows whose primary keys some payloads probably need. `needed` has keys that may come along."""
         tables = {it.table for own in self._guesses.values() for it in own if it.fields == it.table.key_fields}
         keys: dict[Rows, list[Any]] = {rows: [] for rows in workspace.by_name.values() if rows.table in tables}
         for part in payloads if keys else ():
             for rows, own in keys.items():
                 own += self.keys_for(rows, [part])
+
+        workspace.loader.preload_together(keys, needed)
         for rows, own in keys.items():
             workspace.preload(rows, own)
 

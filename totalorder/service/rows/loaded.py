@@ -1,6 +1,6 @@
 """The rows and groups that one transaction has loaded."""
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
 from itertools import filterfalse
 from operator import itemgetter
@@ -23,6 +23,8 @@ MAX_GROUPED_ROWS = 50_000
 _SMALL_CHARS = 1_000
 _FIRST_STEP = 32
 _GROWTH = 8
+_MAX_TOGETHER = 400
+"""With more keys, a round trip matters less than the width of the records."""
 
 
 class Rows:
@@ -98,7 +100,7 @@ class Loader:
             self.load(rows, keys)
             return
 
-        missing = list(dict.fromkeys(filterfalse(rows.known.__contains__, keys)))
+        missing = _missing(rows, keys)
         limit = min(self._bytes + MAX_BYTES // 2, MAX_BYTES)
         step = _FIRST_STEP
         while missing and (before := self._bytes) < limit:
@@ -106,6 +108,25 @@ class Loader:
             del missing[:step]
             fitting = step * (limit - self._bytes) // max(self._bytes - before, 1)
             step = min(step * _GROWTH, fitting + 1)
+
+    def preload_together(self, guessed: Mapping[Rows, list[Any]], needed: Mapping[Rows, list[Any]]) -> None:
+        """Make a few keys of several tables known in one round trip, if that is possible."""
+        if sum(map(len, (*guessed.values(), *needed.values()))) > _MAX_TOGETHER:
+            return
+        connection = self._connection()
+        wanted = {rows: keys[:_FIRST_STEP] if _large_names(rows.table) else keys for rows, keys in guessed.items()}
+        missing = {
+            rows: own
+            for rows, keys in {**needed, **wanted}.items()
+            if statements.takes_arrays(connection, rows.table) and (own := _possible(rows.table, _missing(rows, keys)))
+        }
+        if len(missing) < 2:
+            return
+
+        found = statements.load_together(connection, {rows.table: keys for rows, keys in missing.items()})
+        for (rows, keys), own in zip(missing.items(), found, strict=True):
+            rows.known.update(dict.fromkeys(keys))
+            self.remember(rows, own)
 
     def remember(self, rows: Rows, found: Sequence[Stored]) -> list[Any]:
         """Make rows known that have no unwritten changes, and return their keys."""
@@ -117,7 +138,7 @@ class Loader:
 
     def load_groups(self, rows: Rows, groups: Groups, values: Iterable[Any]) -> None:
         """Make the groups with these values known, as far as the limits allow. Totals have no limit."""
-        missing = list(dict.fromkeys(filterfalse(groups.known.__contains__, values)))
+        missing = _missing(groups, values)
         if not missing:
             return
         if isinstance(groups, Totals):
@@ -158,6 +179,10 @@ class Loader:
         for rows in tables:
             rows.known.clear()
             rows.groups.clear()
+
+
+def _missing(lookup: Lookup, keys: Iterable[Any]) -> list[Any]:
+    return list(dict.fromkeys(filterfalse(lookup.known.__contains__, keys)))
 
 
 @lru_cache(1_024)

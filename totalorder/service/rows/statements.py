@@ -4,7 +4,7 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from decimal import Decimal
-from functools import lru_cache
+from functools import lru_cache, reduce
 from operator import call, itemgetter
 from typing import Any
 
@@ -12,11 +12,13 @@ from sqlalchemy import (
     ARRAY,
     ColumnElement,
     Connection,
+    FromClause,
     Select,
     Text,
     and_,
     bindparam,
     cast,
+    false,
     func,
     literal,
     literal_column,
@@ -47,9 +49,14 @@ _WIDEST: dict[str, types.TypeEngine[Any]] = {"text": Text(), "integer": types.Bi
 """A column may be wider than its model's, and a cast to the model's type would cut off the values that it has."""
 
 
+def takes_arrays(connection: Connection, table: Table) -> bool:
+    """Return whether one statement can look up any number of a table's keys."""
+    return connection.dialect.name == "postgresql" and table.is_exact
+
+
 def load(connection: Connection, table: Table, keys: Sequence[Any]) -> list[Stored]:
     """Return the rows that have these keys."""
-    if connection.dialect.name == "postgresql" and table.is_exact:
+    if takes_arrays(connection, table):
         return table.loaded(connection.execute(_select_by_arrays(table), _arrays(table.key_fields, keys)).all())
 
     rows = []
@@ -57,6 +64,20 @@ def load(connection: Connection, table: Table, keys: Sequence[Any]) -> list[Stor
     for start in range(0, len(keys), step):
         rows += table.loaded(connection.execute(_select_by_list(table), {"keys": keys[start : start + step]}).all())
     return rows
+
+
+def load_together(connection: Connection, keys: Mapping[Table, Sequence[Any]]) -> Iterator[list[Stored]]:
+    """Like `load`, with one statement for several tables that take arrays."""
+    arrays: dict[str, str] = {}
+    for place, (table, own) in enumerate(keys.items()):
+        arrays |= _arrays(table.key_fields, own, suffix=f"_{place}")
+    records = connection.execute(_select_together(tuple(keys)), arrays).all()
+
+    start = 0
+    for table in keys:
+        parts = (record[start : start + len(table.fields)] for record in records)
+        yield table.loaded([part for part in parts if part.count(None) < len(part)])
+        start += len(table.fields)
 
 
 def load_keys(connection: Connection, grouping: Grouping, values: Sequence[Any], limit: int) -> dict[Any, list[Any]]:
@@ -134,12 +155,19 @@ def _as_stored(field: Field) -> ColumnElement[Any]:
 
 
 @lru_cache(_MAX_STATEMENTS)
-def _select_by_arrays(table: Table) -> Executable:
+def _select_by_arrays(table: Table, suffix: str = "") -> Select[Any]:
     """A join makes PostgreSQL look up each key in the index, however small the table was when it chose the plan."""
-    given = _unnested(table.key_fields)
+    given = _unnested(table.key_fields, suffix)
     matching = and_(*(field.column == given.c[_parameter(field)] for field in table.key_fields))
     found = select(table.sql).where(matching).limit(1).lateral()
     return select(found).select_from(given).join(found, true())
+
+
+@lru_cache(_MAX_STATEMENTS)
+def _select_together(tables: Sequence[Table]) -> Executable:
+    """Each record has the columns of all tables, and those of all but one are null."""
+    parts: list[FromClause] = [_select_by_arrays(table, f"_{place}").subquery() for place, table in enumerate(tables)]
+    return select(*parts).select_from(reduce(lambda left, right: left.join(right, false(), full=True), parts))
 
 
 @lru_cache(_MAX_STATEMENTS)
@@ -236,8 +264,8 @@ def _set_sequences(preparer: IdentifierPreparer, columns: Sequence[tuple[Table, 
 # --- PostgreSQL's arrays ----------------------------------------------------------------------------------------------
 
 
-def _unnested(fields: Sequence[Field], **options: Any) -> TableValuedAlias:
-    arrays = [cast(bindparam(_parameter(field), type_=Text), ARRAY(_element_type(field))) for field in fields]
+def _unnested(fields: Sequence[Field], suffix: str = "", **options: Any) -> TableValuedAlias:
+    arrays = [cast(bindparam(_parameter(field) + suffix, type_=Text), ARRAY(_element_type(field))) for field in fields]
     return func.unnest(*arrays).table_valued(*map(_parameter, fields), **options).render_derived("given")
 
 
@@ -245,10 +273,10 @@ def _element_type(field: Field) -> types.TypeEngine[Any]:
     return next((widest for kind, widest in _WIDEST.items() if field.codec.kind.startswith(kind)), field.type)
 
 
-def _arrays(fields: Sequence[Field], keys: Sequence[Any]) -> dict[str, str]:
+def _arrays(fields: Sequence[Field], keys: Sequence[Any], suffix: str = "") -> dict[str, str]:
     """Return the parameters of `_unnested`. A key of several fields is a tuple."""
     columns = [keys] if len(fields) == 1 else zip(*keys, strict=True)
-    return {_parameter(field): _array(field, column) for field, column in zip(fields, columns, strict=True)}
+    return {_parameter(field) + suffix: _array(field, column) for field, column in zip(fields, columns, strict=True)}
 
 
 def _array(field: Field, values: Sequence[Any]) -> str:
