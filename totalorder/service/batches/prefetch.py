@@ -66,10 +66,7 @@ class Prefetcher:
         for part in payloads if keys else ():
             for rows, own in keys.items():
                 own += self.keys_for(rows, [part])
-
-        workspace.loader.preload_together(keys, needed)
-        for rows, own in keys.items():
-            workspace.preload(rows, own)
+        workspace.preload_batch(keys, needed)
 
     def keys_for(self, lookup: Lookup, payloads: ByTopic) -> list[Any]:
         """Return the keys or the values of groups that some payloads probably need."""

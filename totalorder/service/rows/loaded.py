@@ -23,6 +23,8 @@ MAX_GROUPED_ROWS = 50_000
 _SMALL_CHARS = 1_000
 _FIRST_STEP = 32
 _GROWTH = 8
+_FIRST_KEYS = 1_500
+"""Their events take about as long as PostgreSQL needs for the other keys of a batch."""
 _MAX_TOGETHER = 400
 """With more keys, a round trip matters less than the width of the records."""
 
@@ -127,6 +129,31 @@ class Loader:
         for (rows, keys), own in zip(missing.items(), found, strict=True):
             rows.known.update(dict.fromkeys(keys))
             self.remember(rows, own)
+
+    def postponed(self, keys: Mapping[Rows, list[Any]]) -> tuple[Rows, list[Any]] | None:
+        """Take the later keys out of the longest list, if they are many and their rows are small."""
+        for rows, own in keys.items():
+            own[:] = _missing(rows, own)
+        rows = max(keys, key=lambda rows: len(keys[rows]), default=None)
+        if rows is None or len(keys[rows]) < 2 * _FIRST_KEYS:
+            return None
+        if _large_names(rows.table) or not statements.takes_arrays(self._connection(), rows.table):
+            return None
+
+        later = keys[rows][_FIRST_KEYS:]
+        del keys[rows][_FIRST_KEYS:]
+        return rows, later
+
+    def fetch(self, connection: Connection, rows: Rows, keys: list[Any]) -> Callable[[], None]:
+        """Load keys in another thread. The result makes those known that no event has touched since."""
+        found = statements.load(connection, rows.table, _possible(rows.table, keys))
+
+        def finish() -> None:
+            untouched = [row for row in found if rows.table.key_of(row) not in rows.known]
+            rows.known.update(dict.fromkeys(filterfalse(rows.known.__contains__, keys)))
+            self.remember(rows, untouched)
+
+        return finish
 
     def remember(self, rows: Rows, found: Sequence[Stored]) -> list[Any]:
         """Make rows known that have no unwritten changes, and return their keys."""

@@ -2,17 +2,17 @@
 
 SQLAlchemy's attributes record each change for a session, which takes longer than all the rest of an event. So a model
 that has nothing but columns gets plain rows. A handler that reaches anything else runs again on a Session. For the
-same reason, a listener of SQLAlchemy's `init` event turns an instance that a handler constructs into a plain row.
+same reason, an instance that a handler constructs becomes a plain row before SQLAlchemy gives it a state.
 """
 
 import inspect
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from functools import partial
 from typing import Any, NoReturn
 
-from sqlalchemy import event
-from sqlalchemy.orm import InstanceState, Mapper
+from sqlalchemy.orm import ClassManager, Mapper
 
 from totalorder.errors import Error
 
@@ -88,8 +88,7 @@ def plain_class(mapper: Mapper[Any], names: Sequence[str]) -> type:
     members |= {"__abstract__": True, "__module__": model.__module__, "__class__": property(lambda _: model)}
     if _may_construct(mapper):
         members["_totalorder_blank"] = dict.fromkeys(names)
-        if not event.contains(model, "init", _make_plain):
-            event.listen(model, "init", _make_plain, raw=True)
+        vars(mapper.class_manager)["_new_state_if_none"] = partial(_new_state, mapper.class_manager)
 
     # With the model as its only base, it has the same layout, so that a new instance can change its class.
     metaclass = type("PlainType", (type(model),), {"mro": lambda cls: [cls, Plain, *model.__mro__]})
@@ -134,19 +133,23 @@ def why_not_plain(mapper: Mapper[Any]) -> str:
 def _may_construct(mapper: Mapper[Any]) -> bool:
     """Return whether a model's constructor works without its instrumentation."""
     manager: Any = mapper.class_manager
-    own_listeners = 1 + event.contains(mapper.class_, "init", _make_plain)  # the first is SQLAlchemy's
     defaults = [each.default for each in inspect.signature(manager.original_init).parameters.values()]
     has_markers = any(type(default).__module__.startswith("sqlalchemy") for default in defaults)
-    return len(manager.dispatch.init) == own_listeners and not has_markers
+    return len(manager.dispatch.init) == 1 and not has_markers  # that listener is SQLAlchemy's
 
 
-def _make_plain(state: InstanceState[Any], _arguments: object, _keywords: object) -> None:
-    """It runs before the model's own constructor, and follows `construct_plain`."""
-    plain: Any = _thread.classes.get(state.class_)
-    if plain is not None:
-        row = state.obj()
-        row.__dict__ = plain._totalorder_blank.copy()
-        row.__class__ = plain
+def _new_state(manager: ClassManager[Any], row: Any) -> object:
+    """It runs before the model's own constructor, and follows `construct_plain`.
+
+    A listener of `init` would come after the state, which takes a tenth of a simple event. If a release of SQLAlchemy
+    does not call this, `State.add` makes the row plain.
+    """
+    plain: Any = _thread.classes.get(type(row))
+    if plain is None or row.__dict__:
+        return type(manager)._new_state_if_none(manager, row)
+    row.__dict__ = plain._totalorder_blank.copy()
+    row.__class__ = plain
+    return False
 
 
 def is_constructed(plain: type) -> bool:

@@ -80,8 +80,21 @@ class Workspace(Writer):
         elif lookup in (rows := self.by_table[lookup.table]).groups.values():
             self.loader.load_groups(rows, lookup, keys)
 
+    def preload_batch(self, guessed: Mapping[Rows, list[Any]], needed: Mapping[Rows, list[Any]]) -> None:
+        """Like `preload`, with keys in the order of their events. Those in `needed` may come along."""
+        later = self.loader.postponed(guessed)
+        self.loader.preload_together(guessed, needed)
+        for rows, keys in guessed.items():
+            self.loader.preload(rows, keys)
+        if later is not None:
+            self._start_early(self.loader.fetch, *later)
+
     def load_missed(self, lookup: Lookup, key: Any) -> None:
         """Load what the current event needs. There may be no room for the members of a group."""
+        self._await_early()
+        if key in lookup.known:
+            return
+
         self.misses.append((lookup, key))
         if isinstance(lookup, Rows):
             self.load(lookup, [key])

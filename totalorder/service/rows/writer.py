@@ -9,7 +9,7 @@ Steps are written first. A merged write has the row's newest values, so it never
 """
 
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager, nullcontext
 from enum import IntEnum
@@ -76,8 +76,8 @@ class Writer:
 
     def __init__(self, connection: Connection, own: Iterable[Rows]) -> None:
         self._connection = connection
-        self._early: Future[None] | None = None
-        """A write in another thread, which has the connection until it ends."""
+        self._early: Future[Callable[[], None] | None] | None = None
+        """A write or a load in another thread, which has the connection until it ends. This thread calls its result."""
         self._thread: ThreadPoolExecutor | None = None
         self._own = list(own)
         self.by_table = {rows.table: rows for rows in self._own}
@@ -100,14 +100,21 @@ class Writer:
 
     @property
     def connection(self) -> Connection:
-        """The transaction's connection, once an early write has ended."""
+        """The transaction's connection, once an early write or load has ended."""
         self._await_early()
         return self._connection
 
     def _await_early(self) -> None:
         if self._early is not None:
-            self._early.result()
+            finish = self._early.result()
             self._early = None
+            if finish is not None:
+                finish()
+
+    def _start_early(self, work: Callable[..., Callable[[], None] | None], *arguments: object) -> None:
+        connection = self.connection
+        self._thread = self._thread or ThreadPoolExecutor(1, "totalorder-writer")
+        self._early = self._thread.submit(work, connection, *arguments)
 
     def close(self) -> None:
         """Wait until no other thread uses the connection."""
@@ -296,11 +303,9 @@ class Writer:
         if new[rows] < _MIN_EARLY_ROWS or rows.table.name in self._stepped or (self._steps and self._has_proved):
             return
 
-        connection = self.connection
-        self._thread = self._thread or ThreadPoolExecutor(1, "totalorder-writer")
         chosen = self._with_prerequisites([rows])
         self._leave_to_inserts(chosen)
-        self._early = self._thread.submit(_write, connection, self._take_assumed(), self._take(chosen))
+        self._start_early(_write, self._take_assumed(), self._take(chosen))
 
     def _drop_unwritten(self, tables: Iterable[Rows]) -> None:
         self.unstage()
