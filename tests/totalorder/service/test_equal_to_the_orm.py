@@ -15,7 +15,7 @@ from sqlalchemy.orm import Session
 
 import totalorder as to
 from totalorder.service.batches import batch
-from totalorder.service.rows import writer
+from totalorder.service.rows import loaded, writer
 from totalorder.testing import make_state
 
 KINDS = (*ALL, "postgresql+psycopg2")
@@ -23,7 +23,8 @@ KINDS = (*ALL, "postgresql+psycopg2")
 
 @pytest.fixture
 def early_writes(monkeypatch):
-    """Let small batches write early."""
+    """Let small batches load and write early."""
+    monkeypatch.setattr(loaded, "_FIRST_KEYS", 1)
     monkeypatch.setattr(batch, "_CLOCK_EVERY", 1)
     monkeypatch.setattr(batch, "_WRITE_EVERY", 5)
     monkeypatch.setattr(writer, "_MIN_EARLY_ROWS", 1)

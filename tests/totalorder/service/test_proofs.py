@@ -6,6 +6,7 @@ from decimal import Decimal
 
 import pytest
 import sqlalchemy as sa
+from pydantic import Field, create_model
 from services.databases import on, sql
 from services.equality import check
 from services.keys_program import KeysProgram
@@ -248,6 +249,34 @@ def test_keys_queries_and_violations_cost_no_statement_for_each_event(way, domai
     expected = [*range(8)] if way == "session" else [0, 1, violations[0], *range(2, 8), violations[1]]
     assert found[::40] == expected
     assert sum(" items" in each or " teams" in each for each in statements if "pg_catalog" not in each) < 60
+
+
+@on("postgresql")
+@pytest.mark.parametrize("alias", ["key", "another"])
+def test_a_large_batch_loads_its_keys_together_and_keeps_its_own_changes(alias, domain, url, monkeypatch):
+    monkeypatch.setattr("totalorder.service.batches.batch.MAX_S", 600)
+    monkeypatch.setattr("totalorder.service.batches.payloads._MANY", 0)
+    monkeypatch.setattr(loaded, "_FIRST_KEYS", 10)
+    thing = model_with(visits=sa.Column(sa.Integer))
+    visit = create_model("Visit", key=(int, Field(alias=alias)))
+
+    def handle(event: visit, state):
+        row = state.get(thing, event.key) or state.add(thing(id=event.key, visits=0))
+        row.visits += 1
+        if event.key == 201:
+            state.add(thing(id=399, visits=10))  # its key is being loaded for a later event
+
+    engine, statements = sa.create_engine(url), []
+    sa.event.listen(engine, "before_cursor_execute", lambda *arguments: statements.append(arguments[2]))
+    for keys in (range(0, 400, 2), range(200, 400)):
+        for key in keys:
+            domain.publish("events", {alias: key})
+    domain.run_until_idle(service_of(domain, engine, handle, models=[thing], batch_size=200).run)
+    engine.dispose()
+
+    expected = dict.fromkeys(range(0, 200, 2), 1) | {key: 2 - key % 2 for key in range(200, 400)} | {399: 11}
+    assert dict(sql(url, "SELECT id, visits FROM things")) == expected
+    assert sum("unnest" in statement for statement in statements) < 20
 
 
 @on("postgresql")
