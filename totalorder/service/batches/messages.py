@@ -240,7 +240,7 @@ class MessageBatch(Batch):
         keys: dict[str, list[object]] = {}
         for name, _, key in due.values():
             keys.setdefault(f":{name}", []).append(_as_fields(key))
-        self._program.prefetcher.load(self._workspace, keys.items())
+        self._program.prefetcher.load(self._workspace, keys.items(), {})
 
 
 def _as_fields(key: object) -> object:

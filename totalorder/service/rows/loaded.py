@@ -134,9 +134,9 @@ class Loader:
         """Take the later keys out of the longest list, if they are many and their rows are small."""
         for rows, own in keys.items():
             own[:] = _missing(rows, own)
-        rows = max(keys, key=lambda rows: len(keys[rows]), default=None)
-        if rows is None or len(keys[rows]) < 2 * _FIRST_KEYS:
+        if max(map(len, keys.values()), default=0) < 2 * _FIRST_KEYS:
             return None
+        rows = max(keys, key=lambda rows: len(keys[rows]))
         if _large_names(rows.table) or not statements.takes_arrays(self._connection(), rows.table):
             return None
 
