@@ -122,12 +122,10 @@ class RequestLog:
             that has not changed.
     """
 
-    def __init__(self, workspace: Workspace, own: OwnTables, counters: Counters, ids: Sequence[str]) -> None:
-        """`ids` are those of the batch's requests."""
+    def __init__(self, workspace: Workspace, own: OwnTables, counters: Counters) -> None:
         self._workspace = workspace
         self._requests = workspace.by_table[own.requests]
         self._counters = counters.values
-        workspace.load(self._requests, ids)
 
         self._first_clock_ms = self._clock_ms = self._counters[CLOCK]
         self._expired_ms = 0

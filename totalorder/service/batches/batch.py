@@ -98,7 +98,7 @@ class Batch(ABC):
 
     def _expire_requests(self) -> None:
         """Let the ids of requests expire at the current event, which is a tick."""
-        self._log = self._log or RequestLog(self._workspace, self._program.own, self.calls.counters, ())
+        self._log = self._log or RequestLog(self._workspace, self._program.own, self.calls.counters)
         self._log.note_tick(self.calls.time_ms())
 
     def apply(self, refusals: Sequence[EventRejected] = ()) -> int:
@@ -111,14 +111,10 @@ class Batch(ABC):
         first = self._parse(parts)
         if refusals:
             self._note_refusals(first, refusals)
-
-        ids = [request.id for request in self._requests.values() if isinstance(request, Request)]
-        self._lookahead.load_guesses({self._workspace.by_table[self._program.own.requests]: ids})
-        if ids:
-            self._log = RequestLog(self._workspace, self._program.own, self.calls.counters, ids)
         payloads = chain(first, chain.from_iterable(part for _, part in parts))
 
         with closing(self._workspace), closing(self.calls), calling_handlers(self.calls.need_session):
+            self._load_rows()
             construct_plain(self._program.models.constructed)
             count = self._call_handlers(payloads)
             self._write(count)
@@ -127,6 +123,13 @@ class Batch(ABC):
     def _check_rules(self, wanted: int) -> None:
         if (lack := self._program.lack_of_rules(wanted)) is not None:
             raise EventFailed(self.calls.index) from lack
+
+    def _load_rows(self) -> None:
+        own = self._program.own
+        ids = [request.id for request in self._requests.values() if isinstance(request, Request)]
+        self._lookahead.load_guesses({self._workspace.by_table[own.requests]: ids})
+        if ids:
+            self._log = RequestLog(self._workspace, own, self.calls.counters)
 
     def _write(self, count: int) -> None:
         calls = self.calls

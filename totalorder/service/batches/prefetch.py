@@ -60,7 +60,7 @@ class Prefetcher:
         return is_new
 
     def load(self, workspace: Workspace, payloads: ByTopic, needed: Mapping[Rows, list[Any]]) -> None:
-        """Load the rows whose primary keys some payloads probably need. `needed` has keys that may come along."""
+        """Load the rows whose primary keys some payloads probably need, together with the `needed` ones."""
         tables = {it.table for own in self._guesses.values() for it in own if it.fields == it.table.key_fields}
         keys: dict[Rows, list[Any]] = {rows: [] for rows in workspace.by_name.values() if rows.table in tables}
         for part in payloads if keys else ():

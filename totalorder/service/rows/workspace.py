@@ -81,9 +81,11 @@ class Workspace(Writer):
             self.loader.load_groups(rows, lookup, keys)
 
     def preload_batch(self, guessed: Mapping[Rows, list[Any]], needed: Mapping[Rows, list[Any]]) -> None:
-        """Like `preload`, with keys in the order of their events. Those in `needed` may come along."""
+        """Load the `needed` keys, and `preload` the others. Those are in the order of their events."""
         later = self.loader.postponed(guessed)
         self.loader.preload_together(guessed, needed)
+        for rows, keys in needed.items():
+            self.load(rows, keys)
         for rows, keys in guessed.items():
             self.loader.preload(rows, keys)
         if later is not None:
