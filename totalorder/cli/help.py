@@ -1,24 +1,11 @@
-"""Lays out help: commands grouped by task, flags grouped by subject, and former spellings hidden."""
+"""Lays out help: commands grouped by task, and flags grouped by subject."""
 
-import copy
 import sys
 from collections.abc import Mapping
 from typing import Any
 
 import typer
 from typer.core import TyperCommand, TyperGroup
-
-FORMER_FLAGS = {
-    "--wait": "--timeout",
-    "--wait-s": "--timeout",
-    "--topic-pattern": "--pattern",
-    "--look-ms": "--sample-interval-ms",
-    "--idle-look-ms": "--idle-sample-interval-ms",
-    "--look-warn-ms": "--sample-warn-ms",
-    "--look-patience-ms": "--sample-timeout-ms",
-    "--standstill-timeout-s": "--stall-timeout-s",
-}
-"""Released spellings, each with its replacement. An option declares both, and help shows only the replacement."""
 
 COMMAND_GROUPS = {
     "": {
@@ -118,19 +105,11 @@ def command_name(context: Any) -> str:
     return f"{command_name(context.parent)} {context.info_name}".strip() if context.parent else ""
 
 
-def help_row(parameter: Any, context: Any) -> Row | None:
-    """Returns a parameter's current spellings and its description, or None if it is hidden."""
-    shown = copy.copy(parameter)
-    shown.opts = [flag for flag in parameter.opts if FORMER_FLAGS.get(flag) not in parameter.opts]
-    row: Row | None = shown.get_help_record(context)
-    return row
-
-
 def _write_parameters(context: Any, formatter: Any) -> None:
     arguments: dict[str, Row] = {}
     flags: dict[str, Row] = {}
     for parameter in context.command.get_params(context):
-        if row := help_row(parameter, context):
+        if row := parameter.get_help_record(context):
             rows = arguments if parameter.param_type_name == "argument" else flags
             rows[parameter.opts[0].removeprefix("--")] = row
     groups = _OWN_FLAG_GROUPS.get(command_name(context), {}) | _FLAG_GROUPS

@@ -97,7 +97,7 @@ StartTimeout = Annotated[
     float, typer.Option("--start-timeout", min=0.1, metavar="SECONDS", help="Wait this long for the sequencer.")
 ]
 ResponseTimeout = Annotated[
-    float, typer.Option("--timeout", "--wait-s", min=0, metavar="SECONDS", help="Wait this long for the sequencer.")
+    float, typer.Option("--timeout", min=0, metavar="SECONDS", help="Wait this long for the sequencer.")
 ]
 Receipts = Annotated[bool, typer.Option("--receipts/--no-receipts", help="Write delivery receipts, which audits use.")]
 Json = Annotated[bool, typer.Option("--json", help="Print JSON, one value per line.")]

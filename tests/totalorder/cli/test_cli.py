@@ -19,7 +19,6 @@ import pytest
 import typer
 
 from totalorder.cli.app import build_app, main
-from totalorder.cli.help import FORMER_FLAGS
 from totalorder.config import Settings, TopicSettings
 from totalorder.local.broker import LocalBroker
 
@@ -133,8 +132,7 @@ def test_help_cuts_no_option_at_80_columns(shown: Callable[..., str]) -> None:
         text = shown(name)
         assert max(map(len, text.splitlines())) <= 80
         for parameter in group.commands[name].params:  # type: ignore[attr-defined]  # it is a group
-            current = set(parameter.opts) - FORMER_FLAGS.keys()
-            assert all(option in text for option in current if option.startswith("-")), parameter.opts
+            assert all(option in text for option in parameter.opts if option.startswith("-")), parameter.opts
             assert getattr(parameter, "envvar", None) is None or str(parameter.envvar) in text
 
 

@@ -1,4 +1,4 @@
-"""Help is grouped, fits 80 columns and shows one spelling of each flag. The former spellings still work."""
+"""Help is grouped, fits 80 columns and shows the real defaults."""
 
 import re
 
@@ -6,17 +6,6 @@ import pytest
 import typer
 
 from totalorder.cli.app import build_app, main
-
-RENAMED = [
-    *((name, "--topic-pattern", "--pattern") for name in ("sequence", "check", "recover", "reshard")),
-    *((name, "--wait-s", "--timeout") for name in ("topics retire", "subscriptions end")),
-    *((name, "--look-ms", "--sample-interval-ms") for name in ("sequence", "sample")),
-    *((name, "--idle-look-ms", "--idle-sample-interval-ms") for name in ("sequence", "sample")),
-    *((name, "--standstill-timeout-s", "--stall-timeout-s") for name in ("sequence", "lineage")),
-    ("cdc verify", "--wait", "--timeout"),
-    ("sequence", "--look-warn-ms", "--sample-warn-ms"),
-    ("sequence", "--look-patience-ms", "--sample-timeout-ms"),
-]
 
 
 @pytest.fixture(scope="module")
@@ -64,32 +53,10 @@ def test_long_commands_group_their_flags_with_the_common_ones_first(helps):
     assert all(flag in first for flag in ("--domain", "--topics", "--checkpoint-dir"))
 
 
-@pytest.mark.parametrize(("words", "former", "current"), RENAMED)
-def test_a_former_flag_works_and_is_hidden(contexts, helps, words, former, current):
-    def parsed(*flags):
-        required = ["--source=a", "--to=b"] if words == "cdc verify" else ["name"] if " " in words else []
-        return contexts[words].command.make_context(words, [*flags, *required]).params
-
-    assert parsed(former, "7") == parsed(current, "7") != parsed()
-    assert current in helps[words]
-    assert former not in helps[words]
-
-
-def test_an_error_names_the_current_flag(capsys, tmp_path):
+def test_an_error_names_the_flag_and_not_the_setting(capsys, tmp_path):
     with pytest.raises(SystemExit, match="2"):
         main(["sequence", "--topics=a", f"--checkpoint-dir={tmp_path}", "--sample-interval-ms=-1"])
     assert capsys.readouterr().err.startswith("totalorder: --sample-interval-ms: ")
-
-
-def test_log_format_text_is_a_hidden_alias_of_console(contexts, helps, monkeypatch):
-    given = []
-    monkeypatch.setattr("totalorder.cli.jobs.sequence._run", lambda _, flags, *__: given.append(flags["log_format"]))
-    for value in ("console", "text"):
-        contexts["sample"].command.make_context("sample", ["--log-format", value])
-        with pytest.raises(SystemExit, match="0"):
-            main(["sequence", "--log-format", value])
-    assert given == ["console", "console"]
-    assert "text" not in helps["sample"]
 
 
 @pytest.mark.parametrize("flag", ["--shards", "--stamps-partitions"])
@@ -98,10 +65,6 @@ def test_reshard_shows_no_default_for_a_required_flag(helps, flag):
         return re.findall(r"\[(\w+)", re.search(rf"^  {flag} <.*(\n   .*)*", helps[words], re.M)[0])
 
     assert (notes("reshard"), notes("recover")) == (["required"], ["default"])
-
-
-def test_a_flag_that_is_a_former_spelling_elsewhere_keeps_its_name(helps):
-    assert re.search(r"^  --wait +Wait for Kafka", helps["sample"], re.M)
 
 
 def test_no_option_shows_two_defaults(helps):

@@ -57,7 +57,7 @@ def test_internal_topics_missing_topics_and_unknown_domains_are_refused(
 
 def test_an_unanswered_request_stays_on_the_control_topic(broker: LocalBroker, begun: str, new_topic: NewTopic) -> None:
     topic = new_topic("a")
-    failed = retire(topic, begun, broker, "--wait-s", "0.5").exception
+    failed = retire(topic, begun, broker, "--timeout", "0.5").exception
     assert f"No answer from the sequencer of domain '{begun}' within 0.5 s. The request stays" in str(failed)
     (written,) = records(broker.bootstrap_servers, f"{begun}.control")
     request = parse_request(written.value)
@@ -100,7 +100,7 @@ def test_a_request_is_signed_by_who_has_the_domain_s_key(
 ) -> None:
     keys = tmp_path / "keys"
     keys.write_text("k" * 40)
-    failed = retire(new_topic("a"), begun, broker, "--wait-s", "0", "--control-key-file", str(keys)).exception
+    failed = retire(new_topic("a"), begun, broker, "--timeout", "0", "--control-key-file", str(keys)).exception
     assert "No answer from the sequencer" in str(failed)
     (written,) = records(broker.bootstrap_servers, f"{begun}.control")
     assert isinstance(parse_request(written.value, Signatures(keys=("k" * 40,), domain=begun)), Retire)

@@ -75,9 +75,6 @@ def reset(
         list[str] | None,
         typer.Option("--skip", metavar="TOPIC:PARTITION:OFFSET", help="Skip this event, and no other."),
     ] = None,
-    where: Annotated[
-        str | None, typer.Option("--where", metavar="CONDITION", help="Accepted with --skip, but not needed.")
-    ] = None,
     check: Annotated[
         bool, typer.Option("--check", "--dry-run", help="Count what would be repeated or skipped, and change nothing.")
     ] = False,
@@ -115,8 +112,6 @@ def reset(
         raise SettingsError(
             "Give either --to or one --skip", remedy="For example: --to published:2026-11-30T18:00Z --check"
         )
-    if where is not None and not skip:
-        raise SettingsError("--where needs --skip: a position applies to all events", remedy="Leave out --where")
     if database is not None and position_topic is not None:
         raise SettingsError("--database and --position-topic are both given", remedy="Give the service's one store")
     if position_servers is not None and position_topic is None:

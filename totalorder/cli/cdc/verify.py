@@ -35,7 +35,6 @@ def run(
         int,
         typer.Option(
             "--timeout",
-            "--wait",
             min=0,
             metavar="SECONDS",
             help="After the scan, wait this long for rows that may lag.",

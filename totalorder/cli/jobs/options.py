@@ -13,7 +13,7 @@ import typer
 from typer.core import TyperOption
 
 from totalorder.cli.admin.metrics_options import JobMetricsHost, MetricsPort
-from totalorder.cli.help import FORMER_FLAGS, Command
+from totalorder.cli.help import Command
 from totalorder.cli.options import kafka_settings, pairs, spark_settings
 from totalorder.errors import SettingsError
 
@@ -34,7 +34,6 @@ _LEADING: dict[str, object] = {
         str | None,
         typer.Option(
             "--pattern",
-            "--topic-pattern",
             metavar="REGEX",
             help="Regular expression for the whole name of an event topic.  [required, or topics]",
         ),
@@ -73,7 +72,6 @@ _TRAILING: dict[str, object] = {
         float | None,
         typer.Option(
             "--stall-timeout-s",
-            "--standstill-timeout-s",
             help="Exit if the job is stalled for this long. It logs warnings first.",
         ),
     ],
@@ -123,6 +121,15 @@ _TRAILING: dict[str, object] = {
         typer.Option("--spark", metavar="KEY=VALUE", help="A Spark setting. Repeatable.  [default: none]"),
     ],
 }
+FLAG_OF = {
+    "topic_pattern": "--pattern",
+    "look_ms": "--sample-interval-ms",
+    "idle_look_ms": "--idle-sample-interval-ms",
+    "look_warn_ms": "--sample-warn-ms",
+    "look_patience_ms": "--sample-timeout-ms",
+    "standstill_timeout_s": "--stall-timeout-s",
+}
+"""The settings whose flag has another name."""
 _SEQUENCER_MODELS = ("totalorder.config:Settings", "totalorder.config:TopicSettings")
 _ALWAYS = ("domain", "bootstrap_servers", "kafka", "kafka_config")
 SEQUENCER = (*_LEADING, "broker_timeout_s", "master", "control_key_file")
@@ -159,12 +166,12 @@ def command_of(models: Iterable[str] = _SEQUENCER_MODELS, *, required: tuple[str
 
     class JobCommand(Command):
         def format_help(self, ctx: Any, formatter: Any) -> None:
-            """Formats the help with the defaults added, and with the setting's name for each renamed flag."""
+            """Formats the help with the defaults added, and with the setting's name where the flag differs from it."""
             defaults = {name: default for model in models for name, default in _defaults(resolve_name(model)).items()}
             for option in self.params:
                 if not isinstance(option, TyperOption) or option.name not in defaults:
                     continue
-                if FORMER_FLAGS.keys() & option.opts:
+                if option.name in FLAG_OF:
                     option.help = f"{option.help}  [setting: {option.name}]"
                 if option.name in required:
                     option.help = f"{option.help}  [required]"
@@ -173,12 +180,13 @@ def command_of(models: Iterable[str] = _SEQUENCER_MODELS, *, required: tuple[str
             super().format_help(ctx, formatter)
 
         def invoke(self, ctx: Any) -> Any:
-            """Runs the command. Errors derive a flag from its setting's name, so this corrects the renamed ones."""
+            """Runs the command. Errors derive a flag from its setting's name, so this corrects those that differ."""
             try:
                 return super().invoke(ctx)
             except SettingsError as error:
-                for former, current in FORMER_FLAGS.items():
-                    error.args = (str(error).replace(former, current),)
+                for setting, flag in FLAG_OF.items():
+                    derived = f"--{setting.replace('_', '-')}"
+                    error.args = (str(error).replace(derived, flag),)
                 raise
 
     return JobCommand
@@ -205,8 +213,6 @@ def given_flags(values: Mapping[str, Any], *, without: Iterable[str]) -> dict[st
     for table, read in (("kafka", kafka_settings), ("spark", spark_settings)):
         if table in given:
             given[table] = read(given[table])
-    if given.get("log_format") == "text":
-        given["log_format"] = "console"
     if "topic_configs" in given:
         given["topic_configs"] = pairs("--topic-config", given["topic_configs"], example="max.message.bytes=2097152")
     if "replication_factor" in given:

@@ -33,15 +33,12 @@ def run(
     bootstrap_servers: BootstrapServers = DEFAULT_BOOTSTRAP_SERVERS,
     look_ms: Annotated[
         float,
-        typer.Option(
-            "--sample-interval-ms", "--look-ms", min=1, max=60_000, help="The least time between two offset samples."
-        ),
+        typer.Option("--sample-interval-ms", min=1, max=60_000, help="The least time between two offset samples."),
     ] = 5,
     idle_look_ms: Annotated[
         float,
         typer.Option(
             "--idle-sample-interval-ms",
-            "--idle-look-ms",
             min=1,
             max=10_000,
             help="The time between offset samples of an idle domain.",
@@ -66,11 +63,8 @@ def run(
         bool, typer.Option("--wait", help="Wait for Kafka and the sequencer's first start, instead of failing.")
     ] = False,
     log_format: Annotated[
-        Literal["console", "json", "text"],
-        typer.Option(
-            "--log-format", metavar="console|json", show_default=False, help="Log format.  [default: console]"
-        ),
-    ] = "text",
+        Literal["console", "json"], typer.Option("--log-format", metavar="console|json", help="Log format.")
+    ] = "console",
     metrics_port: MetricsPort = None,
     metrics_host: MetricsHost = LOOPBACK,
     federation: Clocks = None,

@@ -74,15 +74,12 @@ def run(
     ] = None,
     look_ms: Annotated[
         float | None,
-        typer.Option(
-            "--sample-interval-ms", "--look-ms", help="Minimum interval between samples of all partitions' end offsets."
-        ),
+        typer.Option("--sample-interval-ms", help="Minimum interval between samples of all partitions' end offsets."),
     ] = None,
     idle_look_ms: Annotated[
         float | None,
         typer.Option(
             "--idle-sample-interval-ms",
-            "--idle-look-ms",
             help="Interval between offset samples while no events arrive.",
         ),
     ] = None,
@@ -91,13 +88,12 @@ def run(
     ] = None,
     look_warn_ms: Annotated[
         float | None,
-        typer.Option("--sample-warn-ms", "--look-warn-ms", help="Warn if an offset sample is later than this."),
+        typer.Option("--sample-warn-ms", help="Warn if an offset sample is later than this."),
     ] = None,
     look_patience_ms: Annotated[
         float | None,
         typer.Option(
             "--sample-timeout-ms",
-            "--look-patience-ms",
             help="How long offset sampling waits for an unresponsive broker.",
         ),
     ] = None,
