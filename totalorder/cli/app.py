@@ -24,6 +24,7 @@ from typing import Annotated, NoReturn
 import typer
 
 from totalorder.cli.help import use_grouped_help
+from totalorder.cli.options import option
 from totalorder.cli.shared import add_shared_options
 from totalorder.defects import defect_in
 from totalorder.errors import Defect, Error, SettingsError
@@ -78,7 +79,7 @@ def _version(wanted: bool) -> None:
 
 def _root(
     version: Annotated[  # noqa: ARG001
-        bool, typer.Option("--version", callback=_version, is_eager=True, help="Print the version and exit.")
+        bool, option("--version", "Print the version and exit.", callback=_version, is_eager=True)
     ] = False,
 ) -> None:
     """Give Kafka consumers one order across topics and partitions."""

@@ -6,7 +6,7 @@ from typing import Annotated
 
 import typer
 
-from totalorder.cli.options import Json
+from totalorder.cli.options import Json, option
 from totalorder.errors import SettingsError
 from totalorder.extras import require
 
@@ -33,23 +33,23 @@ def register(app: typer.Typer) -> None:
 def run(
     events: Annotated[
         int | None,
-        typer.Option(min=100, max=_WHOLE_YEAR, help=f"The number of flight events from 2013. Default: {_EVENTS:,}."),
+        option("--events", f"The number of flight events from 2013. Default: {_EVENTS:,}.", min=100, max=_WHOLE_YEAR),
     ] = None,
     minutes: Annotated[
         float | None,
-        typer.Option(min=0.01, max=_MAX_MINUTES, help=f"How long publishing takes. Default: {_MINUTES:g}."),
+        option("--minutes", f"How long publishing takes. Default: {_MINUTES:g}.", min=0.01, max=_MAX_MINUTES),
     ] = None,
     quick: Annotated[
-        bool, typer.Option("--quick", help=f"Publish only {_QUICK_EVENTS:,} events in {60 * _QUICK_MINUTES:g} seconds.")
+        bool, option("--quick", f"Publish only {_QUICK_EVENTS:,} events in {60 * _QUICK_MINUTES:g} seconds.")
     ] = False,
     relay: Annotated[
-        bool, typer.Option("--relay", help="Show the events in a browser through several relays, and kill one of them.")
+        bool, option("--relay", "Show the events in a browser through several relays, and kill one of them.")
     ] = False,
     sites: Annotated[
-        bool, typer.Option("--sites", help="Run the three airports as three regions with delayed links, and lose one.")
+        bool, option("--sites", "Run the three airports as three regions with delayed links, and lose one.")
     ] = False,
     cdc: Annotated[
-        bool, typer.Option("--cdc", help="Replicate PostgreSQL through Debezium. --events then counts inserted rows.")
+        bool, option("--cdc", "Replicate PostgreSQL through Debezium. --events then counts inserted rows.")
     ] = False,
     json_output: Json = False,
 ) -> None:

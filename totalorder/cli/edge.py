@@ -8,12 +8,20 @@ from typing import Annotated, Any, Literal
 import typer
 
 from totalorder.cli.admin.metrics_options import LOOPBACK, MetricsHost, MetricsPort
-from totalorder.cli.options import DEFAULT_BOOTSTRAP_SERVERS, BootstrapServers, Json, Kafka, kafka_settings, printable
+from totalorder.cli.options import (
+    DEFAULT_BOOTSTRAP_SERVERS,
+    BootstrapServers,
+    Json,
+    Kafka,
+    kafka_settings,
+    option,
+    printable,
+)
 from totalorder.errors import SettingsError, StateError
 from totalorder.extras import require
 from totalorder.text import LOG_TIME
 
-Directory = Annotated[Path, typer.Option("--dir", metavar="DIR", help="The member's own directory, for its journal.")]
+Directory = Annotated[Path, option("--dir DIR", "The member's own directory, for its journal.")]
 
 
 def register(app: typer.Typer) -> None:
@@ -33,44 +41,34 @@ def key() -> None:
 
 def run(
     group: Annotated[str, typer.Argument(metavar="GROUP", help="The group's name.")],
-    key: Annotated[Path, typer.Option(metavar="FILE", help="The group's key file. It is read again every second.")],
+    key: Annotated[Path, option("--key FILE", "The group's key file. It is read again every second.")],
     directory: Directory,
-    listen: Annotated[str, typer.Option(metavar="HOST:PORT", help="The local UDP address.")] = "0.0.0.0:7470",
-    join: Annotated[
-        list[str] | None, typer.Option(metavar="HOST:PORT", help="The address of another member. Repeatable.")
-    ] = None,
-    member: Annotated[
-        str | None, typer.Option(metavar="NAME", help="This member's name. The default is HOSTNAME:PORT.")
-    ] = None,
-    topic: Annotated[str, typer.Option(metavar="NAME", help="The topic of the input lines.")] = "events",
-    json_input: Annotated[
-        bool, typer.Option("--json-input", help='Read lines like {"topic": "press", "value": "text"}.')
-    ] = False,
-    receipts: Annotated[
-        bool, typer.Option("--receipts", help="Print each input line's place when the event is on disk.")
-    ] = False,
-    publish_only: Annotated[bool, typer.Option("--publish-only", help="Do not print the group's events.")] = False,
-    exit_at_eof: Annotated[
-        bool, typer.Option("--exit-at-eof", help="Stop when all input is published and printed.")
-    ] = False,
+    listen: Annotated[str, option("--listen HOST:PORT", "The local UDP address.")] = "0.0.0.0:7470",
+    join: Annotated[list[str] | None, option("--join HOST:PORT", "The address of another member. Repeatable.")] = None,
+    member: Annotated[str | None, option("--member NAME", "This member's name. The default is HOSTNAME:PORT.")] = None,
+    topic: Annotated[str, option("--topic NAME", "The topic of the input lines.")] = "events",
+    json_input: Annotated[bool, option("--json-input", 'Read lines like {"topic": "press", "value": "text"}.')] = False,
+    receipts: Annotated[bool, option("--receipts", "Print each input line's place when the event is on disk.")] = False,
+    publish_only: Annotated[bool, option("--publish-only", "Do not print the group's events.")] = False,
+    exit_at_eof: Annotated[bool, option("--exit-at-eof", "Stop when all input is published and printed.")] = False,
     start: Annotated[
-        Literal["now", "earliest"], typer.Option(help="Where a member with a new journal starts to deliver.")
+        Literal["now", "earliest"], option("--start", "Where a member with a new journal starts to deliver.")
     ] = "now",
-    hold: Annotated[int, typer.Option(metavar="ROUNDS", help="How many rounds of 20 ms an event waits.")] = 8,
+    hold: Annotated[int, option("--hold ROUNDS", "How many rounds of 20 ms an event waits.")] = 8,
     retention_s: Annotated[
-        float, typer.Option(metavar="SECONDS", help="How long the journal keeps events for other members.")
+        float, option("--retention-s SECONDS", "How long the journal keeps events for other members.")
     ] = 3600,
-    journal_mb: Annotated[float, typer.Option(metavar="MB", help="The journal's size limit.")] = 256,
+    journal_mb: Annotated[float, option("--journal-mb MB", "The journal's size limit.")] = 256,
     uplink: Annotated[
-        str | None, typer.Option(metavar="TOPIC", help="Be a candidate for writing all events to this Kafka topic.")
+        str | None, option("--uplink TOPIC", "Be a candidate for writing all events to this Kafka topic.")
     ] = None,
     bootstrap_servers: BootstrapServers = DEFAULT_BOOTSTRAP_SERVERS,
     kafka: Kafka = None,
     forget_uplink: Annotated[
-        bool, typer.Option("--forget-uplink", help="Stop keeping events for an uplink that was removed for good.")
+        bool, option("--forget-uplink", "Stop keeping events for an uplink that was removed for good.")
     ] = False,
     faults: Annotated[
-        Path | None, typer.Option(metavar="FILE", help="For drills: drop the datagrams that this JSON file describes.")
+        Path | None, option("--faults FILE", "For drills: drop the datagrams that this JSON file describes.")
     ] = None,
     metrics_port: MetricsPort = None,
     metrics_host: MetricsHost = LOOPBACK,
@@ -202,7 +200,9 @@ def _describe(status: dict[str, Any]) -> list[tuple[str, str]]:
 
 
 def demo(
-    kafka: Annotated[bool, typer.Option(help="Start a local Kafka broker and uplink to it. This needs Java.")] = True,
+    kafka: Annotated[
+        bool, option("--kafka/--no-kafka", "Start a local Kafka broker and uplink to it. This needs Java.")
+    ] = True,
 ) -> None:
     """Show eight members surviving loss, a split and a crash."""
     require("edge")

@@ -9,7 +9,7 @@ import typer
 
 from totalorder.cli.federation import Federation, Home, place_of
 from totalorder.cli.jobs.options import SERVICE, ConfigFile, command_of, given_flags, shared_options
-from totalorder.cli.options import collecting_rarely, kafka_settings, logging_to, pairs, stopping_on_signals
+from totalorder.cli.options import collecting_rarely, kafka_settings, logging_to, option, pairs, stopping_on_signals
 from totalorder.errors import SettingsError
 
 if TYPE_CHECKING:
@@ -32,110 +32,94 @@ def register(app: typer.Typer) -> None:
     )(run)
 
 
-def _option(name: str, text: str, metavar: str | None = None) -> Any:
-    return typer.Option(name, metavar=metavar, help=text)
-
-
 @shared_options(*SERVICE)
 def run(
     topics: Annotated[list[str] | None, typer.Argument(help="The topics. Alternatively, use --pattern.")] = None,
-    id: Annotated[str | None, _option("--id", "The subscriber id of the export.  [required]")] = None,  # noqa: A002
-    to: Annotated[
-        str | None, _option("--to", "The ordered topic. It is created if needed.  [required]", "TOPIC")
-    ] = None,
+    id: Annotated[str | None, option("--id", "The subscriber id of the export.  [required]")] = None,  # noqa: A002
+    to: Annotated[str | None, option("--to TOPIC", "The ordered topic. It is created if needed.  [required]")] = None,
     pattern: Annotated[
-        str | None,
-        _option("--pattern", "Export all current and future Kafka topics whose whole name matches.", "REGEX"),
+        str | None, option("--pattern REGEX", "Export all current and future Kafka topics whose whole name matches.")
     ] = None,
     cdc: Annotated[
         str | None,
-        _option(
-            "--cdc",
+        option(
+            "--cdc PREFIX",
             "Export the rows of the Debezium connector with this topic prefix, in commit order and in whole "
             "transactions, from the earliest event.",
-            "PREFIX",
         ),
     ] = None,
     skip: Annotated[
         list[str] | None,
-        _option("--skip", "With --cdc: discard a transaction that an error has named. Repeatable.", "TRANSACTION"),
+        option("--skip TRANSACTION", "With --cdc: discard a transaction that an error has named. Repeatable."),
     ] = None,
     exclude_tables: Annotated[
         list[str] | None,
-        _option("--exclude-table", "With --cdc: leave out a table. * matches any text. Repeatable.", "SCHEMA.TABLE"),
+        option("--exclude-table SCHEMA.TABLE", "With --cdc: leave out a table. * matches any text. Repeatable."),
     ] = None,
     resync: Annotated[
-        str | None,
-        _option("--resync", "With --cdc: discard everything up to the first snapshot after this time.", "TIME"),
+        str | None, option("--resync TIME", "With --cdc: discard everything up to the first snapshot after this time.")
     ] = None,
-    where: Annotated[str | None, _option("--where", "Export only matching events.", "CONDITION")] = None,
+    where: Annotated[str | None, option("--where CONDITION", "Export only matching events.")] = None,
     start: Annotated[
         str | None,
-        _option(
-            "--start",
+        option(
+            "--start now|earliest|saved|POSITION|TIME",
             "Where a new export starts. published:TIME is a time of publication, and a plain time that of the stamps. "
             "stored:ID is the position of that service in --database, which is then moved to the ordered topic. An "
             "export that has a saved position resumes there instead.  [default: the first event, or an error if Kafka "
             "has deleted it]",
-            "now|earliest|saved|POSITION|TIME",
         ),
     ] = None,
     database: Annotated[
-        str | None,
-        _option("--database", "With --start stored:ID: a SQLite file or a SQLAlchemy URL.", "FILE|URL"),
+        str | None, option("--database FILE|URL", "With --start stored:ID: a SQLite file or a SQLAlchemy URL.")
     ] = None,
     group: Annotated[
         str | None,
-        _option(
-            "--group",
+        option(
+            "--group NAME",
             "Replace this Kafka consumer group: wait until it has no members, start a new export at its offsets, and "
             "commit the progress to it. --start then applies to partitions without an offset.",
-            "NAME",
         ),
     ] = None,
     partitions: Annotated[
-        int | None, _option("--partitions", "The number of partitions of the ordered topic.  [default: 1 if it is new]")
+        int | None, option("--partitions", "The number of partitions of the ordered topic.  [default: 1 if it is new]")
     ] = None,
     partition_by: Annotated[
-        str | None, _option("--partition-by", "What places a record in a partition.", "key|header:NAME")
+        str | None, option("--partition-by key|header:NAME", "What places a record in a partition.")
     ] = None,
     commit_interval_ms: Annotated[
-        int | None, _option("--commit-interval-ms", "How long a transaction collects records.")
+        int | None, option("--commit-interval-ms", "How long a transaction collects records.")
     ] = None,
     on_lost: Annotated[
         str | None,
-        _option(
-            "--on-lost", 'When Kafka has deleted source events: "fail", or "skip" and write a marker.', "fail|skip"
-        ),
+        option("--on-lost fail|skip", 'When Kafka has deleted source events: "fail", or "skip" and write a marker.'),
     ] = None,
     live: Annotated[
-        bool | None, _option("--live/--no-live", "Export events without waiting for their stamps.  [default: live]")
+        bool | None, option("--live/--no-live", "Export events without waiting for their stamps.  [default: live]")
     ] = None,
     standby: Annotated[
-        bool | None, _option("--standby", "Wait while another --standby process holds the id, and then take over.")
+        bool | None, option("--standby", "Wait while another --standby process holds the id, and then take over.")
     ] = None,
     verify: Annotated[
-        bool, _option("--verify", "Compare the topic with the domain's order and exit, with 1 if they differ.")
+        bool, option("--verify", "Compare the topic with the domain's order and exit, with 1 if they differ.")
     ] = False,
     reset: Annotated[
-        bool, _option("--reset", "Move the export to --start, accept the topic as it is, and exit.")
+        bool, option("--reset", "Move the export to --start, accept the topic as it is, and exit.")
     ] = False,
     catch_up_from: Annotated[
         str | None,
-        _option(
-            "--catch-up-from",
+        option(
+            "--catch-up-from SITE[/TOPIC]",
             "With --federation: append the records that this region's export has written beyond this one's, continue "
             "at its position, and exit. It also fills a new topic.",
-            "SITE[/TOPIC]",
         ),
     ] = None,
     peers: Annotated[
         list[str] | None,
-        _option(
-            "--peer",
+        option(
+            "--peer SITE[/TOPIC]",
             "With --federation: another region's ordered topic. --verify compares with it instead of the sites. "
             "A running export uses it to find the peer's topic for its services. Repeatable.",
-            "SITE[/TOPIC]",
         ),
     ] = None,
     config: ConfigFile = None,
@@ -143,34 +127,33 @@ def run(
     home: Home = None,
     to_bootstrap_servers: Annotated[
         str | None,
-        _option("--to-bootstrap-servers", "The brokers of the ordered topic, if they are others.", "HOST:PORT,…"),
+        option("--to-bootstrap-servers HOST:PORT,…", "The brokers of the ordered topic, if they are others."),
     ] = None,
     to_kafka: Annotated[
-        list[str] | None, _option("--to-kafka", "A client setting for the ordered topic. Repeatable.", "KEY=VALUE")
+        list[str] | None, option("--to-kafka KEY=VALUE", "A client setting for the ordered topic. Repeatable.")
     ] = None,
     to_kafka_config: Annotated[
-        str | None, _option("--to-kafka-config", "Client settings for the ordered topic, in a properties file.", "FILE")
+        str | None, option("--to-kafka-config FILE", "Client settings for the ordered topic, in a properties file.")
     ] = None,
     to_configs: Annotated[
         list[str] | None,
-        _option(
-            "--to-config",
+        option(
+            "--to-config KEY=VALUE",
             "A config of the ordered topic, such as retention.ms. On an existing one, it can only raise a limit. "
             "Repeatable.",
-            "KEY=VALUE",
         ),
     ] = None,
     replication_factor: Annotated[
-        int | None, _option("--replication-factor", "Replication factor of new topics. -1 uses the broker's default.")
+        int | None, option("--replication-factor", "Replication factor of new topics. -1 uses the broker's default.")
     ] = None,
     start_timeout_s: Annotated[
-        float | None, _option("--start-timeout", "Wait this long for the sequencer.", "SECONDS")
+        float | None, option("--start-timeout SECONDS", "Wait this long for the sequencer.")
     ] = None,
     receipts: Annotated[
-        bool | None, _option("--receipts/--no-receipts", "Write delivery receipts for audits.  [default: receipts]")
+        bool | None, option("--receipts/--no-receipts", "Write delivery receipts for audits.  [default: receipts]")
     ] = None,
     control_key_file: Annotated[
-        str | None, _option("--control-key-file", "File whose first line is the key for signing requests.", "FILE")
+        str | None, option("--control-key-file FILE", "File whose first line is the key for signing requests.")
     ] = None,
     **shared: Any,
 ) -> None:

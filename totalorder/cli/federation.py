@@ -5,48 +5,35 @@ import logging
 from contextlib import AbstractContextManager, nullcontext
 from typing import Annotated, Any
 
-import typer
-
 from totalorder.cli import options
+from totalorder.cli.options import option
 from totalorder.errors import SettingsError
 
 Federation = Annotated[
     str | None,
-    typer.Option(
-        "--federation",
-        metavar="FILE",
-        help="Read the sites of this federation file in one order, instead of one domain. Name topics as SITE/TOPIC.",
+    option(
+        "--federation FILE",
+        "Read the sites of this federation file in one order, instead of one domain. Name topics as SITE/TOPIC.",
     ),
 ]
 MaxWait = Annotated[
     int | None,
-    typer.Option(
+    option(
         "--max-wait-ms",
+        "Wait only this long for a site, or with --live for a partition, and tag its late events.",
         min=1,
-        help="Wait only this long for a site, or with --live for a partition, and tag its late events.",
     ),
 ]
 Home = Annotated[
-    str | None,
-    typer.Option(
-        "--home", metavar="SITE", help="With --federation: the site that stores the position. Use a near one."
-    ),
+    str | None, option("--home SITE", "With --federation: the site that stores the position. Use a near one.")
 ]
 Clocks = Annotated[
     str | None,
-    typer.Option(
-        "--federation",
-        metavar="FILE",
-        help="Keep this site's clock up with the other sites of this file.  [default: none]",
-    ),
+    option("--federation FILE", "Keep this site's clock up with the other sites of this file.  [default: none]"),
 ]
 SiteName = Annotated[
     str | None,
-    typer.Option(
-        "--site",
-        metavar="NAME",
-        help="With --federation: this site's name, if others have the same domain.  [default: none]",
-    ),
+    option("--site NAME", "With --federation: this site's name, if others have the same domain.  [default: none]"),
 ]
 
 
@@ -54,7 +41,7 @@ def source_of(federation: str | None, domain: str, bootstrap_servers: str, kafka
     """Returns the arguments of a Subscriber or Reader that say where to read. Warns of options without effect."""
     if federation is None:
         return {"domain": domain, "bootstrap_servers": bootstrap_servers, "kafka": kafka}
-    for option, value, default in (
+    for flag, value, default in (
         ("--domain", domain, options.DEFAULT_DOMAIN),
         ("--bootstrap-servers", bootstrap_servers, options.DEFAULT_BOOTSTRAP_SERVERS),
     ):
@@ -62,7 +49,7 @@ def source_of(federation: str | None, domain: str, bootstrap_servers: str, kafka
             logging.getLogger("totalorder.subscriber").warning(
                 "%s %s has no effect with --federation, because the file names each site's domain and brokers. "
                 "To read from one site, name the topics as SITE/TOPIC",
-                option,
+                flag,
                 value,
             )
     return {"federation": federation, "kafka": kafka or None}
@@ -73,10 +60,10 @@ def describe(federation: str | None, domain: str, bootstrap_servers: str) -> str
     return f"domain {domain} on {bootstrap_servers}" if federation is None else f"the sites in {federation}"
 
 
-def place_of(option: str, given: str, *words: str) -> Any:
+def place_of(flag: str, given: str, *words: str) -> Any:
     """Parses like `options.place_of`, and also the position of a federation."""
     if "@" not in given:
-        return options.place_of(option, given, *words)
+        return options.place_of(flag, given, *words)
     from totalorder.sites.core.position import FederationPosition
 
     return FederationPosition.parse(given.strip())

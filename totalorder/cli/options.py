@@ -30,87 +30,65 @@ _AMBIGUOUS_TIME = re.compile(r"\d{9,}(?:\.\d+)?|\d{1,4}/\d\d?/\d{1,4}(?:[ T].*)?
 _CONTROLS = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069]")
 """Characters that control a terminal or the direction of text, except tab and line feed."""
 
+
+def option(usage: str, text: str, **settings: Any) -> Any:
+    """Declares an option with the help `text`. `settings` are further arguments of `typer.Option`, such as `min`.
+
+    `usage` has the flags and, optionally, the placeholder that help shows for the value: "--port -p PORT".
+    """
+    flags = usage.split()
+    metavar = None if flags[-1].startswith("-") else flags.pop()
+    return typer.Option(*flags, metavar=metavar, help=text, **settings)
+
+
 BootstrapServers = Annotated[
-    str,
-    typer.Option(
-        "--bootstrap-servers",
-        "-b",
-        metavar="HOST:PORT,…",
-        envvar="TOTALORDER_BOOTSTRAP_SERVERS",
-        help="Kafka bootstrap servers.",
-    ),
+    str, option("--bootstrap-servers -b HOST:PORT,…", "Kafka bootstrap servers.", envvar="TOTALORDER_BOOTSTRAP_SERVERS")
 ]
 Domain = Annotated[
-    str,
-    typer.Option(
-        "--domain", "-d", envvar="TOTALORDER_DOMAIN", help="The domain: a set of topics that share one order."
-    ),
+    str, option("--domain -d", "The domain: a set of topics that share one order.", envvar="TOTALORDER_DOMAIN")
 ]
 OnLost = Annotated[
     str,
-    typer.Option(
-        "--on-lost",
-        metavar="fail|skip",
-        help='When Kafka has deleted undelivered events: "fail", or "skip" them and print what was lost.',
+    option(
+        "--on-lost fail|skip",
+        'When Kafka has deleted undelivered events: "fail", or "skip" them and print what was lost.',
     ),
 ]
 Kafka = Annotated[
-    list[str] | None,
-    typer.Option(
-        "--kafka", metavar="KEY=VALUE", help="A Kafka client setting, such as security.protocol=SSL. Repeatable."
-    ),
+    list[str] | None, option("--kafka KEY=VALUE", "A Kafka client setting, such as security.protocol=SSL. Repeatable.")
 ]
 ControlKeyFile = Annotated[
     str | None,
-    typer.Option(
-        "--control-key-file",
-        metavar="FILE",
+    option(
+        "--control-key-file FILE",
+        "File whose first line is the key for signing requests, if the domain requires signatures.",
         envvar="TOTALORDER_CONTROL_KEY_FILE",
-        help="File whose first line is the key for signing requests, if the domain requires signatures.",
     ),
 ]
 Where = Annotated[
-    str | None,
-    typer.Option(
-        "--where", metavar="CONDITION", help="Print only matching events, such as: amount > 100 AND region = 'EU'."
-    ),
+    str | None, option("--where CONDITION", "Print only matching events, such as: amount > 100 AND region = 'EU'.")
 ]
 ClientName = Annotated[
-    str,
-    typer.Option(
-        "--client", metavar="kafka-python|confluent", help='The Kafka client. confluent needs the extra "confluent".'
-    ),
+    str, option("--client kafka-python|confluent", 'The Kafka client. confluent needs the extra "confluent".')
 ]
-Standby = Annotated[
-    bool, typer.Option("--standby", help="Wait while another --standby process holds the id, and then take over.")
-]
+Standby = Annotated[bool, option("--standby", "Wait while another --standby process holds the id, and then take over.")]
 Lease = Annotated[
-    int,
-    typer.Option(
-        "--lease",
-        min=0,
-        metavar="SECONDS",
-        help="The subscription expires if it is not renewed for this long. 0 means never.",
-    ),
+    int, option("--lease SECONDS", "The subscription expires if it is not renewed for this long. 0 means never.", min=0)
 ]
-StartTimeout = Annotated[
-    float, typer.Option("--start-timeout", min=0.1, metavar="SECONDS", help="Wait this long for the sequencer.")
-]
-ResponseTimeout = Annotated[
-    float, typer.Option("--timeout", min=0, metavar="SECONDS", help="Wait this long for the sequencer.")
-]
-Receipts = Annotated[bool, typer.Option("--receipts/--no-receipts", help="Write delivery receipts, which audits use.")]
-Json = Annotated[bool, typer.Option("--json", help="Print JSON, one value per line.")]
+StartTimeout = Annotated[float, option("--start-timeout SECONDS", "Wait this long for the sequencer.", min=0.1)]
+ResponseTimeout = Annotated[float, option("--timeout SECONDS", "Wait this long for the sequencer.", min=0)]
+Receipts = Annotated[bool, option("--receipts/--no-receipts", "Write delivery receipts, which audits use.")]
+Json = Annotated[bool, option("--json", "Print JSON, one value per line.")]
 
 
-def pairs(option: str, given: list[str] | None, *, form: str = "KEY=VALUE", example: str = "") -> dict[str, str]:
+def pairs(flag: str, given: list[str] | None, *, form: str = "KEY=VALUE", example: str = "") -> dict[str, str]:
     """Parses a repeatable KEY=VALUE option. Raises SettingsError, showing `example` if given, for other formats."""
     found: dict[str, str] = {}
     for pair in given or ():
         key, sign, value = pair.partition("=")
         if not sign or not key.strip():
-            remedy = f"Write it like {option} {example}" if example else ""
-            raise SettingsError(f"{option} {pair!r} is not {form}", remedy=remedy)
+            remedy = f"Write it like {flag} {example}" if example else ""
+            raise SettingsError(f"{flag} {pair!r} is not {form}", remedy=remedy)
         found[key.strip()] = value
     return found
 
@@ -128,7 +106,7 @@ def spark_settings(given: list[str] | None) -> dict[str, str]:
     return {key: value.strip() for key, value in found.items()}
 
 
-def place_of(option: str, given: str, *words: str) -> Any:
+def place_of(flag: str, given: str, *words: str) -> Any:
     """Parses one of `words`, a position, a time or `published:` and a time. Raises SettingsError otherwise."""
     from totalorder.subscriber import parse_position
     from totalorder.subscriber.start import PUBLISHED, Published
@@ -137,25 +115,25 @@ def place_of(option: str, given: str, *words: str) -> Any:
     if given.lower() in words:
         return given.lower()
     if given.lower().startswith(PUBLISHED):
-        if (time := _time_of(option, given[len(PUBLISHED) :].strip())) is not None:
+        if (time := _time_of(flag, given[len(PUBLISHED) :].strip())) is not None:
             return Published(time)
-    elif (time := _time_of(option, given)) is not None:
+    elif (time := _time_of(flag, given)) is not None:
         return time
     elif "/" in given:
         return parse_position(given)
     raise SettingsError(
-        f"{option} {given!r} is unknown",
+        f"{flag} {given!r} is unknown",
         remedy=f"Give {', '.join(words)}, a position that was printed, or a time such as published:2026-11-30T18:00Z",
     )
 
 
-def _time_of(option: str, given: str) -> datetime | None:
+def _time_of(flag: str, given: str) -> datetime | None:
     if epoch := _EPOCH_TIME.fullmatch(given):
         microseconds = int(epoch["ms"]) * 1000 if epoch["ms"] else int(f"{epoch['s']}{epoch['fraction'] or '':0<6.6}")
         return (datetime.fromtimestamp(0, UTC) + timedelta(microseconds=microseconds)).astimezone()
     if _AMBIGUOUS_TIME.fullmatch(given):
         raise SettingsError(
-            f"Ambiguous time: {option} {given!r}",
+            f"Ambiguous time: {flag} {given!r}",
             remedy="Give a time such as 2026-11-30T18:00Z, or milliseconds since 1970 (13 digits)",
         )
     try:

@@ -16,6 +16,7 @@ from totalorder.cli.options import (
     Json,
     Kafka,
     kafka_settings,
+    option,
     printable,
 )
 from totalorder.errors import Error, SettingsError, WireError
@@ -30,7 +31,7 @@ Topic = Annotated[str, typer.Argument(help="The dead-letter topic that was passe
 Places = Annotated[
     list[str] | None, typer.Argument(metavar="PARTITION@OFFSET", help="The parked events, as shown by `list`.")
 ]
-Everything = Annotated[bool, typer.Option("--all", help="Select all parked events.")]
+Everything = Annotated[bool, option("--all", "Select all parked events.")]
 _MAX_SKIPS_SHOWN = 10
 """The most foreign records to report individually."""
 
@@ -108,17 +109,13 @@ def replay(
     everything: Everything = False,
     to: Annotated[
         str | None,
-        typer.Option(
-            "--to",
-            metavar="TOPIC",
-            help="The Kafka topic to publish to. Only the subscribers that parked the events may read it.",
-        ),
+        option("--to TOPIC", "The Kafka topic to publish to. Only the subscribers that parked the events may read it."),
     ] = None,
     to_all_readers: Annotated[
         bool,
-        typer.Option(
+        option(
             "--to-all-readers",
-            help="Publish although readers that have handled an event get it a second time, as do replicas that read "
+            "Publish although readers that have handled an event get it a second time, as do replicas that read "
             "the topic later. Without --to, each event goes to the topic to which it was first published, and only "
             "the region that published it may replay it.",
         ),

@@ -19,6 +19,7 @@ from totalorder.cli.options import (
     Json,
     Kafka,
     kafka_settings,
+    option,
 )
 from totalorder.errors import Error, SettingsError
 from totalorder.text import did_you_mean
@@ -47,20 +48,18 @@ def register(app: typer.Typer) -> None:
 def run(
     topic: Annotated[str, typer.Argument(help="The Kafka topic.")],
     file: Annotated[Path | None, typer.Argument(help="The input file. Default, or -: standard input.")] = None,
-    key: Annotated[str | None, typer.Option("--key", "-k", help="The key of every event.")] = None,
+    key: Annotated[str | None, option("--key -k", "The key of every event.")] = None,
     key_separator: Annotated[
-        str | None,
-        typer.Option("--key-separator", help="Split each line into key and value at this text.", metavar="TEXT"),
+        str | None, option("--key-separator TEXT", "Split each line into key and value at this text.")
     ] = None,
     header: Annotated[
-        list[str] | None,
-        typer.Option("--header", "-H", metavar="NAME=VALUE", help="Add this header to every event. Repeatable."),
+        list[str] | None, option("--header -H NAME=VALUE", "Add this header to every event. Repeatable.")
     ] = None,
     bootstrap_servers: BootstrapServers = DEFAULT_BOOTSTRAP_SERVERS,
     kafka: Kafka = None,
     as_json: Json = False,
     raw: Annotated[
-        bool, typer.Option("--raw", help="Split the input at line feeds, and leave all other bytes unchanged.")
+        bool, option("--raw", "Split the input at line feeds, and leave all other bytes unchanged.")
     ] = False,
 ) -> None:
     """Publishes the non-empty lines and prints their number. Stops at the first error."""

@@ -23,8 +23,9 @@ from totalorder.cli.options import (
     Where,
     kafka_settings,
     notice_if_slow,
+    option,
 )
-from totalorder.cli.subscribe import ENDS, Bookmarks, KafkaTopics, Live, print_events, printing_warnings
+from totalorder.cli.subscribe import ENDS, Bookmarks, KafkaTopics, Live, MaxEvents, print_events, printing_warnings
 from totalorder.errors import SettingsError
 from totalorder.user_input import read_text
 
@@ -43,15 +44,12 @@ def register(app: typer.Typer) -> None:
 
 def run(
     topics: Annotated[list[str] | None, typer.Argument(help="The pub/sub topics, unless --pattern is given.")] = None,
-    pattern: Annotated[
-        str | None, typer.Option("--pattern", metavar="REGEX", help="Read all topics whose whole name matches.")
-    ] = None,
+    pattern: Annotated[str | None, option("--pattern REGEX", "Read all topics whose whole name matches.")] = None,
     start: Annotated[
         str,
-        typer.Option(
-            "--start",
-            metavar="earliest|now|POSITION|TIME",
-            help='Where to start. "earliest" is the oldest event that Kafka has. If it has deleted later ones, '
+        option(
+            "--start earliest|now|POSITION|TIME",
+            'Where to start. "earliest" is the oldest event that Kafka has. If it has deleted later ones, '
             "that needs --on-lost skip. "
             "A position, as printed by this command or `subscribe --json`, starts after that event. "
             "published:2026-11-30T18:00Z starts with the events that were published from then on, and a plain time "
@@ -61,25 +59,21 @@ def run(
     ] = "earliest",
     until: Annotated[
         str | None,
-        typer.Option(
-            "--until",
-            metavar="now|end|POSITION|TIME",
-            help="Where to end: at a position (inclusive) or a time as for --start (exclusive). Default without "
+        option(
+            "--until now|end|POSITION|TIME",
+            "Where to end: at a position (inclusive) or a time as for --start (exclusive). Default without "
             '--follow: "end", which waits for the stamps of all events that Kafka already has. "now" is the last '
             "stamped event. It needs no job, and is the default with --relay or --federation.",
         ),
     ] = None,
-    follow: Annotated[
-        bool, typer.Option("--follow", "-f", help="Keep printing new events until Ctrl-C, as --live does.")
-    ] = False,
-    max_events: Annotated[int | None, typer.Option("--max", "-n", min=1, help="Stop after this many events.")] = None,
+    follow: Annotated[bool, option("--follow -f", "Keep printing new events until Ctrl-C, as --live does.")] = False,
+    max_events: MaxEvents = None,
     timeout_s: Annotated[
         float | None,
-        typer.Option(
-            "--timeout",
+        option(
+            "--timeout SECONDS",
+            "Stop after this long without an event. Without --follow, stopping before the end is an error.",
             min=0,
-            metavar="SECONDS",
-            help="Stop after this long without an event. Without --follow, stopping before the end is an error.",
         ),
     ] = None,
     where: Where = None,
@@ -88,15 +82,12 @@ def run(
     kafka_topics: KafkaTopics = None,
     relays: Annotated[
         list[str] | None,
-        typer.Option(
-            "--relay",
-            metavar="URL",
-            help="Read through this relay instead of from Kafka; the relay determines the domain. Repeatable.",
+        option(
+            "--relay URL", "Read through this relay instead of from Kafka; the relay determines the domain. Repeatable."
         ),
     ] = None,
     token_file: Annotated[
-        Path | None,
-        typer.Option("--token-file", metavar="FILE", help="The token for --relay. It is read for each connection."),
+        Path | None, option("--token-file FILE", "The token for --relay. It is read for each connection.")
     ] = None,
     client: ClientName = "kafka-python",
     federation: Federation = None,

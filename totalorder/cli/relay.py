@@ -5,7 +5,7 @@ import re
 import sys
 from contextlib import nullcontext
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Literal, cast
+from typing import TYPE_CHECKING, Annotated, Literal, cast
 
 import typer
 
@@ -20,6 +20,7 @@ from totalorder.cli.options import (
     Kafka,
     kafka_settings,
     notice_if_slow,
+    option,
     printable,
 )
 from totalorder.errors import SettingsError
@@ -46,10 +47,6 @@ def register(app: typer.Typer) -> None:
     )
 
 
-def _option(name: str, metavar: str, text: str, **arguments: Any) -> Any:
-    return typer.Option(name, metavar=metavar, help=text, **arguments)
-
-
 def _names(given: list[str] | None) -> list[str]:
     return list(dict.fromkeys(name.strip() for names in given or () for name in names.split(",")))
 
@@ -57,68 +54,62 @@ def _names(given: list[str] | None) -> list[str]:
 def run(
     context: typer.Context,
     topics: Annotated[
-        list[str] | None, _option("--topics", "TOPIC,...", "The topics to serve. Default: the whole domain.")
+        list[str] | None, option("--topics TOPIC,...", "The topics to serve. Default: the whole domain.")
     ] = None,
-    listen: Annotated[str, _option("--listen", "HOST:PORT", "The address for clients.")] = "127.0.0.1:8470",
+    listen: Annotated[str, option("--listen HOST:PORT", "The address for clients.")] = "127.0.0.1:8470",
     live: Annotated[
-        bool, typer.Option("--live", help="Deliver events before their stamps to the clients that request it.")
+        bool, option("--live", "Deliver events before their stamps to the clients that request it.")
     ] = False,
     jwks: Annotated[
-        Path | None, _option("--jwks", "FILE", "Require tokens that are signed by a key in this key set.")
+        Path | None, option("--jwks FILE", "Require tokens that are signed by a key in this key set.")
     ] = None,
-    audience: Annotated[str | None, _option("--audience", "TEXT", "Require this `aud` claim in tokens.")] = None,
-    issuer: Annotated[str | None, _option("--issuer", "TEXT", "Require this `iss` claim in tokens.")] = None,
+    audience: Annotated[str | None, option("--audience TEXT", "Require this `aud` claim in tokens.")] = None,
+    issuer: Annotated[str | None, option("--issuer TEXT", "Require this `iss` claim in tokens.")] = None,
     clock_skew_s: Annotated[
-        float, _option("--clock-skew-s", "SECONDS", "How far the clock that signs tokens may differ from the relay's.")
+        float, option("--clock-skew-s SECONDS", "How far the clock that signs tokens may differ from the relay's.")
     ] = 30,
-    public: Annotated[
-        bool, typer.Option("--public", help="Serve anyone without a token, also beyond loopback.")
-    ] = False,
+    public: Annotated[bool, option("--public", "Serve anyone without a token, also beyond loopback.")] = False,
     origin: Annotated[
-        list[str] | None, _option("--origin", "URL", "Allow pages from this origin, or * for any. Repeatable.")
+        list[str] | None, option("--origin URL", "Allow pages from this origin, or * for any. Repeatable.")
     ] = None,
     publish: Annotated[
-        list[str] | None, _option("--publish", "TOPIC,...", "The Kafka topics that clients may POST events to.")
+        list[str] | None, option("--publish TOPIC,...", "The Kafka topics that clients may POST events to.")
     ] = None,
-    tls_cert: Annotated[Path | None, _option("--tls-cert", "FILE", "Serve HTTPS with this PEM certificate.")] = None,
-    tls_key: Annotated[Path | None, _option("--tls-key", "FILE", "The private key of --tls-cert.")] = None,
-    history_mb: Annotated[float, _option("--history-mb", "MIB", "Memory for recent events.")] = 256,
-    replays: Annotated[int, _option("--replays", "N", "The most replays of older events that run at once.")] = 4,
-    max_clients: Annotated[int, _option("--max-clients", "N", "The most clients that are connected at once.")] = 10_000,
+    tls_cert: Annotated[Path | None, option("--tls-cert FILE", "Serve HTTPS with this PEM certificate.")] = None,
+    tls_key: Annotated[Path | None, option("--tls-key FILE", "The private key of --tls-cert.")] = None,
+    history_mb: Annotated[float, option("--history-mb MIB", "Memory for recent events.")] = 256,
+    replays: Annotated[int, option("--replays N", "The most replays of older events that run at once.")] = 4,
+    max_clients: Annotated[int, option("--max-clients N", "The most clients that are connected at once.")] = 10_000,
     drain_s: Annotated[
-        float, _option("--drain-s", "SECONDS", "How long to keep serving after SIGTERM, while /health fails.")
+        float, option("--drain-s SECONDS", "How long to keep serving after SIGTERM, while /health fails.")
     ] = 5,
-    reuse_port: Annotated[
-        bool, typer.Option("--reuse-port", help="Share the port with other relays, to use more cores.")
-    ] = False,
+    reuse_port: Annotated[bool, option("--reuse-port", "Share the port with other relays, to use more cores.")] = False,
     upstream: Annotated[
-        list[str] | None, _option("--upstream", "URL", "Run as a leaf: read from this relay, not Kafka. Repeatable.")
+        list[str] | None, option("--upstream URL", "Run as a leaf: read from this relay, not Kafka. Repeatable.")
     ] = None,
     where: Annotated[
-        str | None, _option("--where", "FILTER", "Have the upstream relay send only the events that match.")
+        str | None, option("--where FILTER", "Have the upstream relay send only the events that match.")
     ] = None,
     upstream_token_file: Annotated[
-        Path | None, _option("--upstream-token-file", "FILE", "The token for the upstream relay.")
+        Path | None, option("--upstream-token-file FILE", "The token for the upstream relay.")
     ] = None,
     upstream_ca: Annotated[
-        Path | None, _option("--upstream-ca", "FILE", "The certificate authority of the upstream relay.")
+        Path | None, option("--upstream-ca FILE", "The certificate authority of the upstream relay.")
     ] = None,
     peer_listen: Annotated[
-        str | None, _option("--peer-listen", "HOST:PORT", "Run in a mesh of relays, and accept their links here.")
+        str | None, option("--peer-listen HOST:PORT", "Run in a mesh of relays, and accept their links here.")
     ] = None,
     peer_advertise: Annotated[
-        str | None, _option("--peer-advertise", "HOST:PORT", "The address that other relays connect to, if it differs.")
+        str | None, option("--peer-advertise HOST:PORT", "The address that other relays connect to, if it differs.")
     ] = None,
     join: Annotated[
-        list[str] | None, _option("--join", "HOST:PORT", "The peer address of a relay in the mesh. Repeatable.")
+        list[str] | None, option("--join HOST:PORT", "The peer address of a relay in the mesh. Repeatable.")
     ] = None,
-    peer_cert: Annotated[
-        Path | None, _option("--peer-cert", "FILE", "This relay's PEM certificate for the mesh.")
-    ] = None,
-    peer_key: Annotated[Path | None, _option("--peer-key", "FILE", "The private key of --peer-cert.")] = None,
-    peer_ca: Annotated[Path | None, _option("--peer-ca", "FILE", "The certificate authority of the mesh.")] = None,
+    peer_cert: Annotated[Path | None, option("--peer-cert FILE", "This relay's PEM certificate for the mesh.")] = None,
+    peer_key: Annotated[Path | None, option("--peer-key FILE", "The private key of --peer-cert.")] = None,
+    peer_ca: Annotated[Path | None, option("--peer-ca FILE", "The certificate authority of the mesh.")] = None,
     replaces: Annotated[
-        str | None, _option("--replaces", "ID", "Take the place of this dead or slow relay in the mesh.")
+        str | None, option("--replaces ID", "Take the place of this dead or slow relay in the mesh.")
     ] = None,
     client: ClientName = "kafka-python",
     metrics_port: MetricsPort = None,
@@ -230,8 +221,8 @@ def run(
 
 
 def keygen(
-    key: Annotated[Path, _option("--key", "FILE", "Where to write the private key.")] = Path("private.pem"),
-    jwks: Annotated[Path, _option("--jwks", "FILE", "Where to write the key set.")] = Path("keys.json"),
+    key: Annotated[Path, option("--key FILE", "Where to write the private key.")] = Path("private.pem"),
+    jwks: Annotated[Path, option("--jwks FILE", "Where to write the key set.")] = Path("keys.json"),
 ) -> None:
     """Create the two files. Existing files are never overwritten."""
     from totalorder.relay.tokens import generate_keys
@@ -242,17 +233,17 @@ def keygen(
 
 
 def token(
-    key: Annotated[Path, _option("--key", "FILE", "The private key, in PEM format.")],
+    key: Annotated[Path, option("--key FILE", "The private key, in PEM format.")],
     read: Annotated[
-        list[str] | None, _option("--read", "TOPIC,...", "The topics that may be read. A final * matches any text.")
+        list[str] | None, option("--read TOPIC,...", "The topics that may be read. A final * matches any text.")
     ] = None,
-    publish: Annotated[list[str] | None, _option("--publish", "TOPIC,...", "The topics that may be written.")] = None,
-    where: Annotated[str | None, _option("--where", "FILTER", "A filter that the client cannot widen.")] = None,
-    may_see_status: Annotated[bool, typer.Option("--status", help="Allow `totalorder relay status`.")] = False,
-    ttl: Annotated[str, _option("--ttl", "TIME", "How long the token is valid, such as 90s, 15m, 1h or 7d.")] = "1h",
-    audience: Annotated[str | None, _option("--audience", "TEXT", "The `aud` claim.")] = None,
-    issuer: Annotated[str | None, _option("--issuer", "TEXT", "The `iss` claim.")] = None,
-    key_id: Annotated[str | None, _option("--key-id", "TEXT", "The `kid` header.")] = None,
+    publish: Annotated[list[str] | None, option("--publish TOPIC,...", "The topics that may be written.")] = None,
+    where: Annotated[str | None, option("--where FILTER", "A filter that the client cannot widen.")] = None,
+    may_see_status: Annotated[bool, option("--status", "Allow `totalorder relay status`.")] = False,
+    ttl: Annotated[str, option("--ttl TIME", "How long the token is valid, such as 90s, 15m, 1h or 7d.")] = "1h",
+    audience: Annotated[str | None, option("--audience TEXT", "The `aud` claim.")] = None,
+    issuer: Annotated[str | None, option("--issuer TEXT", "The `iss` claim.")] = None,
+    key_id: Annotated[str | None, option("--key-id TEXT", "The `kid` header.")] = None,
 ) -> None:
     """Print the token on standard output."""
     from totalorder.relay.tokens import sign_token
@@ -278,9 +269,9 @@ def token(
 def status(
     url: Annotated[str, typer.Argument(help="The relay's address.")] = "http://127.0.0.1:8470",
     bearer: Annotated[
-        str | None, _option("--token", "TOKEN", "A token made with --status, if the relay requires tokens.")
+        str | None, option("--token TOKEN", "A token made with --status, if the relay requires tokens.")
     ] = None,
-    ca: Annotated[Path | None, _option("--ca", "FILE", "The certificate authority of the relay.")] = None,
+    ca: Annotated[Path | None, option("--ca FILE", "The certificate authority of the relay.")] = None,
     as_json: Json = False,
 ) -> None:
     """Print the status. The exit code is 1 unless the relay is healthy."""

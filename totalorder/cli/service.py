@@ -18,6 +18,7 @@ from totalorder.cli.options import (
     json_line,
     kafka_settings,
     notice_if_slow,
+    option,
     printable,
 )
 
@@ -63,19 +64,10 @@ _SHOWN_BYTES = 100
 
 Name = Annotated[str, typer.Argument(metavar="NAME", help="The service's name.")]
 Ids = Annotated[list[str], typer.Argument(metavar="ID…", help="Ids that `service kept` has listed.")]
-Topic = Annotated[
-    str | None, typer.Option("--topic", metavar="TOPIC", help="The service's own_topic, while a replica runs 0.11.0.")
-]
-Timeout = Annotated[
-    float, typer.Option("--timeout", min=0.1, metavar="SECONDS", help="Give up on a replica that is silent this long.")
-]
-Federation = Annotated[
-    str | None, typer.Option("--federation", metavar="FILE", help="Include the replicas at all sites of this file.")
-]
-Home = Annotated[
-    str | None,
-    typer.Option("--home", metavar="SITE", help="With --federation: the site to publish to.  [default: the first]"),
-]
+Topic = Annotated[str | None, option("--topic TOPIC", "The service's own_topic, while a replica runs 0.11.0.")]
+Timeout = Annotated[float, option("--timeout SECONDS", "Give up on a replica that is silent this long.", min=0.1)]
+Federation = Annotated[str | None, option("--federation FILE", "Include the replicas at all sites of this file.")]
+Home = Annotated[str | None, option("--home SITE", "With --federation: the site to publish to.  [default: the first]")]
 
 
 def register(app: typer.Typer) -> None:
@@ -96,9 +88,7 @@ def register(app: typer.Typer) -> None:
 def compare(
     name: Name,
     topic: Topic = None,
-    replicas: Annotated[
-        str, typer.Option("--replicas", metavar="ID,…", show_default=False, help="Compare only these subscriber ids.")
-    ] = "",
+    replicas: Annotated[str, option("--replicas ID,…", "Compare only these subscriber ids.", show_default=False)] = "",
     timeout_s: Timeout = 30.0,
     federation: Federation = None,
     home: Home = None,
@@ -130,8 +120,8 @@ def compare(
 
 def check_backup(
     name: Name,
-    database: Annotated[str, typer.Option("--database", metavar="URL", help="The copy, as a SQLAlchemy URL.")],
-    replica: Annotated[str, typer.Option("--replica", metavar="NAME", help="The new replica's name, such as us.")],
+    database: Annotated[str, option("--database URL", "The copy, as a SQLAlchemy URL.")],
+    replica: Annotated[str, option("--replica NAME", "The new replica's name, such as us.")],
     topic: Topic = None,
     federation: Federation = None,
     domain: Domain = DEFAULT_DOMAIN,
@@ -153,10 +143,10 @@ def check_backup(
 
 def switch(
     name: Name,
-    rules: Annotated[int, typer.Option("--to", min=1, metavar="N", help="The number of the new rules.")],
+    rules: Annotated[int, option("--to N", "The number of the new rules.", min=1)],
     topic: Topic = None,
     force: Annotated[
-        bool, typer.Option("--force", help="Switch although some replicas are silent or lack the code. They then wait.")
+        bool, option("--force", "Switch although some replicas are silent or lack the code. They then wait.")
     ] = False,
     timeout_s: Timeout = 30.0,
     federation: Federation = None,
@@ -189,7 +179,7 @@ def switch(
 
 def resume_outputs(
     name: Name,
-    after: Annotated[int, typer.Option("--after", min=0, metavar="N", help="The number of the last published output.")],
+    after: Annotated[int, option("--after N", "The number of the last published output.", min=0)],
     domain: Domain = DEFAULT_DOMAIN,
     bootstrap_servers: BootstrapServers = DEFAULT_BOOTSTRAP_SERVERS,
     kafka: Kafka = None,
@@ -232,7 +222,7 @@ def fail(
 
 def trust(
     name: Name,
-    replica: Annotated[str, typer.Option("--replica", metavar="ID", help="Its subscriber id, such as ledger.eu.")],
+    replica: Annotated[str, option("--replica ID", "Its subscriber id, such as ledger.eu.")],
     timeout_s: Timeout = 30.0,
     federation: Federation = None,
     home: Home = None,
@@ -253,7 +243,7 @@ def trust(
 
 def kept(
     name: Name,
-    database: Annotated[str, typer.Option("--database", metavar="URL", help="A replica's, as a SQLAlchemy URL.")],
+    database: Annotated[str, option("--database URL", "A replica's, as a SQLAlchemy URL.")],
     as_json: Json = False,
 ) -> None:
     """Prints a line for each kept event."""

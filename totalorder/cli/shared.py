@@ -14,16 +14,14 @@ from typing import Annotated, Any
 
 import typer
 
+from totalorder.cli.options import option
 from totalorder.errors import SettingsError
 from totalorder.user_input import user_path
 
 _VARIABLE, _FILE_VARIABLE = "TOTALORDER_KAFKA", "TOTALORDER_KAFKA_CONFIG"
 _SERVERS = "bootstrap_servers"
 _KafkaConfig = Annotated[
-    str | None,
-    typer.Option(
-        "--kafka-config", metavar="FILE", envvar=_FILE_VARIABLE, help="Kafka client settings in a properties file."
-    ),
+    str | None, option("--kafka-config FILE", "Kafka client settings in a properties file.", envvar=_FILE_VARIABLE)
 ]
 
 

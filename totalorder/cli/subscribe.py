@@ -32,6 +32,7 @@ from totalorder.cli.options import (
     kafka_settings,
     logging_to,
     notice_if_slow,
+    option,
     printable,
 )
 from totalorder.errors import Defect, Error, SettingsError
@@ -47,26 +48,26 @@ _LOG = logging.getLogger("totalorder.subscriber")
 _POLL_S = 0.5
 _MAX_NAMED = 10
 _OFFSETS = ("kafka_topic", "topic_id", "partition", "first_offset", "last_offset")
+MaxEvents = Annotated[int | None, option("--max -n", "Stop after this many events.", min=1)]
 Bookmarks = Annotated[
     bool,
-    typer.Option(
+    option(
         "--bookmarks",
-        help="Print positions as bookmarks. --start refuses a bookmark whose events a restore of Kafka has lost.",
+        "Print positions as bookmarks. --start refuses a bookmark whose events a restore of Kafka has lost.",
     ),
 ]
 Live = Annotated[
     bool,
-    typer.Option(
+    option(
         "--live",
-        help="Print each event as soon as its place is fixed, without waiting for its stamp. It then has no g or n.",
+        "Print each event as soon as its place is fixed, without waiting for its stamp. It then has no g or n.",
     ),
 ]
 KafkaTopics = Annotated[
     list[str] | None,
-    typer.Option(
-        "--kafka-topic",
-        metavar="NAME",
-        help="With --live, if topics come from keys or headers: download only this Kafka topic. An event in any other "
+    option(
+        "--kafka-topic NAME",
+        "With --live, if topics come from keys or headers: download only this Kafka topic. An event in any other "
         "is an error. Repeatable.",
     ),
 ]
@@ -79,29 +80,27 @@ def register(app: typer.Typer) -> None:
 
 def run(
     id: Annotated[  # noqa: A002
-        str, typer.Option("--id", help="The subscriber id. One process holds it at a time, and a new one resumes it.")
+        str, option("--id", "The subscriber id. One process holds it at a time, and a new one resumes it.")
     ],
     topics: Annotated[
         list[str] | None, typer.Argument(help="The pub/sub topics. Alternatively, use --pattern.")
     ] = None,
     pattern: Annotated[
         str | None,
-        typer.Option(
-            "--pattern",
-            metavar="REGEX",
-            help="Subscribe to all current and future Kafka topics of the domain whose whole name matches.",
+        option(
+            "--pattern REGEX",
+            "Subscribe to all current and future Kafka topics of the domain whose whole name matches.",
         ),
     ] = None,
-    max_events: Annotated[int | None, typer.Option("--max", "-n", min=1, help="Stop after this many events.")] = None,
+    max_events: MaxEvents = None,
     timeout_s: Annotated[
-        float | None, typer.Option("--timeout", min=0, metavar="SECONDS", help="Stop after this long without an event.")
+        float | None, option("--timeout SECONDS", "Stop after this long without an event.", min=0)
     ] = None,
     start: Annotated[
         str,
-        typer.Option(
-            "--start",
-            metavar="saved|now|earliest|POSITION|TIME",
-            help='Where to start. "saved" resumes at this id\'s position. "now" starts after all existing events. '
+        option(
+            "--start saved|now|earliest|POSITION|TIME",
+            'Where to start. "saved" resumes at this id\'s position. "now" starts after all existing events. '
             '"earliest" starts at the oldest event that Kafka has of the topics. You can also give a '
             "position that --json printed, to start after it, or a time of publication such as "
             "published:2026-11-30T18:00Z. A plain time, also in milliseconds since 1970, is that of the stamps. "
@@ -110,33 +109,31 @@ def run(
     ] = "saved",
     initial: Annotated[
         str,
-        typer.Option(
-            "--initial",
-            metavar="now|complete|earliest|POSITION|TIME",
-            help="Where to start if this id has no saved position. Later runs resume. Unless it is now, they refuse "
+        option(
+            "--initial now|complete|earliest|POSITION|TIME",
+            "Where to start if this id has no saved position. Later runs resume. Unless it is now, they refuse "
             "to add a topic that has events. complete is like earliest, but fails if Kafka has deleted earlier events "
             "or their stamps, or compacts a topic.",
         ),
     ] = "now",
     group: Annotated[
         str | None,
-        typer.Option(
-            "--group",
-            metavar="NAME",
-            help="Replace this Kafka consumer group: wait until it has no members, start a new id at its offsets, and "
+        option(
+            "--group NAME",
+            "Replace this Kafka consumer group: wait until it has no members, start a new id at its offsets, and "
             "commit the progress to it.",
         ),
     ] = None,
-    new: Annotated[bool, typer.Option("--new", help="The same as --start now.")] = False,
+    new: Annotated[bool, option("--new", "The same as --start now.")] = False,
     where: Where = None,
     on_lost: OnLost = "fail",
     live: Live = False,
     kafka_topics: KafkaTopics = None,
     end: Annotated[
         bool,
-        typer.Option(
+        option(
             "--end",
-            help="End the subscription when --max or --timeout is reached. Unprinted events are discarded, and this id "
+            "End the subscription when --max or --timeout is reached. Unprinted events are discarded, and this id "
             "next starts at the present. Without --end, or after Ctrl-C, the next start resumes from here.",
         ),
     ] = False,

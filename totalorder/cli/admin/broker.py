@@ -11,7 +11,7 @@ from typing import Annotated, NoReturn
 
 import typer
 
-from totalorder.cli.options import Json, notice_if_slow, on_hangup
+from totalorder.cli.options import Json, notice_if_slow, on_hangup, option
 from totalorder.errors import BrokerUnavailable
 
 _USUAL_PORT = 9092
@@ -26,28 +26,20 @@ def register(app: typer.Typer) -> None:
 def run(
     port: Annotated[
         int | None,
-        typer.Option(
-            "--port",
-            "-p",
-            min=0,
-            max=65535,
-            help="Port for clients. 0 picks any free port. Default: 9092 if it is free.",
-        ),
+        option("--port -p", "Port for clients. 0 picks any free port. Default: 9092 if it is free.", min=0, max=65535),
     ] = None,
     data_dir: Annotated[
         Path | None,
-        typer.Option(
-            "--data-dir", help="Keep the data in this folder. Default: a temporary folder that is removed on exit."
-        ),
+        option("--data-dir", "Keep the data in this folder. Default: a temporary folder that is removed on exit."),
     ] = None,
     as_json: Json = False,
     nodes: Annotated[
         int,
-        typer.Option(
+        option(
             "--nodes",
+            "Number of brokers, on consecutive ports. With 3, topics have 3 replicas and survive one failure.",
             min=1,
             max=9,
-            help="Number of brokers, on consecutive ports. With 3, topics have 3 replicas and survive one failure.",
         ),
     ] = 1,
 ) -> None:

@@ -4,7 +4,7 @@ from typing import Annotated
 
 import typer
 
-from totalorder.cli.options import DEFAULT_DOMAIN, ControlKeyFile, Domain
+from totalorder.cli.options import DEFAULT_DOMAIN, ControlKeyFile, Domain, option
 from totalorder.errors import SettingsError
 
 
@@ -23,10 +23,9 @@ def run(
     control_key_file: ControlKeyFile = None,
     new_pair: Annotated[
         str | None,
-        typer.Option(
-            "--new-pair",
-            metavar="FILE",
-            help="Create an Ed25519 key pair instead; this does not need the domain's key. Writes the secret key to "
+        option(
+            "--new-pair FILE",
+            "Create an Ed25519 key pair instead; this does not need the domain's key. Writes the secret key to "
             "this new file, and prints the public key as a line for the job's --control-key-file.",
         ),
     ] = None,

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from totalorder.cli.options import DEFAULT_DOMAIN, Domain, on_hangup
+from totalorder.cli.options import DEFAULT_DOMAIN, Domain, on_hangup, option
 from totalorder.errors import EnvironmentProblem, SettingsError
 from totalorder.extras import require
 
@@ -41,23 +41,18 @@ def run(
     topics: Annotated[list[str], typer.Argument(help="The Kafka topics to create and order.")],
     domain: Domain = DEFAULT_DOMAIN,
     sites: Annotated[
-        str | None,
-        typer.Option("--sites", metavar="NAME,…", help="Run a federation of these sites, on consecutive ports."),
+        str | None, option("--sites NAME,…", "Run a federation of these sites, on consecutive ports.")
     ] = None,
-    port: Annotated[
-        int, typer.Option("--port", "-p", min=0, max=65535, metavar="PORT", help="Kafka's port. 0 picks a free one.")
-    ] = 9092,
-    partitions: Annotated[int, typer.Option("--partitions", metavar="N", help="Partitions of each new topic.")] = 1,
+    port: Annotated[int, option("--port -p PORT", "Kafka's port. 0 picks a free one.", min=0, max=65535)] = 9092,
+    partitions: Annotated[int, option("--partitions N", "Partitions of each new topic.")] = 1,
     data_dir: Annotated[
-        Path | None,
-        typer.Option("--data-dir", metavar="DIR", help="Keep the data here for the next run. Default: remove it."),
+        Path | None, option("--data-dir DIR", "Keep the data here for the next run. Default: remove it.")
     ] = None,
-    relay: Annotated[bool, typer.Option("--relay", help="Also run a relay, whose page shows the events.")] = False,
+    relay: Annotated[bool, option("--relay", "Also run a relay, whose page shows the events.")] = False,
     relay_port: Annotated[
-        int,
-        typer.Option("--relay-port", min=0, max=65535, metavar="PORT", help="The relay's port. 0 picks a free one."),
+        int, option("--relay-port PORT", "The relay's port. 0 picks a free one.", min=0, max=65535)
     ] = _RELAY_PORT,
-    lineage: Annotated[bool, typer.Option("--lineage", help="Also record the history in Delta tables.")] = False,
+    lineage: Annotated[bool, option("--lineage", "Also record the history in Delta tables.")] = False,
 ) -> None:
     """Starts the domain, and waits for Ctrl-C, SIGTERM, SIGHUP or the exit of one of its processes."""
     if relay_port != _RELAY_PORT and not relay:

@@ -18,6 +18,7 @@ from totalorder.cli.options import (
     Json,
     Kafka,
     kafka_settings,
+    option,
     printable,
 )
 from totalorder.errors import Error, SettingsError
@@ -42,30 +43,22 @@ def register(app: typer.Typer) -> None:
 
 def run(
     partition: Annotated[
-        int | None, typer.Option("--partition", "-p", min=0, help="Show only this stamps partition. Default: all.")
+        int | None, option("--partition -p", "Show only this stamps partition. Default: all.", min=0)
     ] = None,
     from_offset: Annotated[
         int | None,
-        typer.Option(
-            "--from",
-            min=0,
-            metavar="OFFSET",
-            help="Start at this offset. Needs --partition or --grants. Default: the oldest.",
-        ),
+        option("--from OFFSET", "Start at this offset. Needs --partition or --grants. Default: the oldest.", min=0),
     ] = None,
     limit: Annotated[
-        int | None,
-        typer.Option("--max", "-n", min=1, help="Show at most this many batches or responses. Default: 20."),
+        int | None, option("--max -n", "Show at most this many batches or responses. Default: 20.", min=1)
     ] = None,
     last: Annotated[
         int | None,
-        typer.Option(
-            "--last",
-            min=1,
-            help="Show this many of the newest batches or responses instead. Earlier ones are still read.",
+        option(
+            "--last", "Show this many of the newest batches or responses instead. Earlier ones are still read.", min=1
         ),
     ] = None,
-    grants: Annotated[bool, typer.Option("--grants", help="Show the grants topic instead of stamps.")] = False,
+    grants: Annotated[bool, option("--grants", "Show the grants topic instead of stamps.")] = False,
     domain: Domain = DEFAULT_DOMAIN,
     bootstrap_servers: BootstrapServers = DEFAULT_BOOTSTRAP_SERVERS,
     kafka: Kafka = None,

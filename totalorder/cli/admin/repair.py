@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from totalorder.cli.jobs.options import SEQUENCER, command_of, given_flags, shared_options
-from totalorder.cli.options import Json
+from totalorder.cli.jobs.options import SEQUENCER, DryRun, command_of, given_flags, shared_options
+from totalorder.cli.options import Json, option
 from totalorder.errors import SettingsError
 
 if TYPE_CHECKING:
@@ -43,25 +43,16 @@ def run(
         str | None,
         typer.Argument(metavar="TOPIC", help="The damaged topic. Without it, all truncations are repaired."),
     ] = None,
-    partition: Annotated[
-        int | None, typer.Option("--partition", min=0, help="The damaged partition.  [default: all]")
-    ] = None,
+    partition: Annotated[int | None, option("--partition", "The damaged partition.  [default: all]", min=0)] = None,
     truncated_at: Annotated[
-        int | None,
-        typer.Option("--truncated-at", min=0, help="The first lost offset.  [default: found by leader epochs]"),
+        int | None, option("--truncated-at", "The first lost offset.  [default: found by leader epochs]", min=0)
     ] = None,
     corrupt: Annotated[
         list[str] | None,
-        typer.Option(
-            "--corrupt",
-            metavar="FIRST-LAST",
-            help="Offsets that the broker cannot return. Repeatable.  [default: none]",
-        ),
+        option("--corrupt FIRST-LAST", "Offsets that the broker cannot return. Repeatable.  [default: none]"),
     ] = None,
-    scan_from: Annotated[
-        int, typer.Option("--scan-from", min=0, help="Search for corrupt records only from this offset on.")
-    ] = 0,
-    check: Annotated[bool, typer.Option("--check", help="Dry run: report what would be done.")] = False,
+    scan_from: Annotated[int, option("--scan-from", "Search for corrupt records only from this offset on.", min=0)] = 0,
+    check: DryRun = False,
     as_json: Json = False,
     **shared: Any,
 ) -> None:

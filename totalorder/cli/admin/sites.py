@@ -8,16 +8,14 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from totalorder.cli.options import Json, notice_if_slow, printable
+from totalorder.cli.options import Json, notice_if_slow, option, printable
 
 if TYPE_CHECKING:
     from totalorder.sites.admin import FederationAdmin, SealPlan
 
-FederationFile = Annotated[
-    str, typer.Option("--federation", metavar="FILE", envvar="TOTALORDER_FEDERATION", help="The federation file.")
-]
+FederationFile = Annotated[str, option("--federation FILE", "The federation file.", envvar="TOTALORDER_FEDERATION")]
 Name = Annotated[str, typer.Argument(help="The name of the site.")]
-Timeout = Annotated[float, typer.Option("--timeout", min=0.1, metavar="SECONDS", help="Wait this long for a site.")]
+Timeout = Annotated[float, option("--timeout SECONDS", "Wait this long for a site.", min=0.1)]
 _SEAL_HELP = """Postpone a dead site's later events, so that subscribers stop waiting for it.
 
 The site's events that no survivor has read are applied at its rejoin, or lost with the site's data. By default, a
@@ -62,9 +60,9 @@ def join(
     timeout_s: Timeout = 20.0,
     sealed: Annotated[
         bool,
-        typer.Option(
+        option(
             "--sealed",
-            help="Keep new sites out of the order until `sites rejoin`, so that all subscribers add them at one "
+            "Keep new sites out of the order until `sites rejoin`, so that all subscribers add them at one "
             "point. In a new federation, the site with the lowest rank is not sealed.",
         ),
     ] = False,
@@ -105,25 +103,23 @@ def seal(
     name: Name,
     at: Annotated[
         int | None,
-        typer.Option(
-            "--at",
-            min=0,
-            metavar="SLICE_TIME",
-            help="The last slice time that keeps its place. Default: the site's newest slice, or if the site is "
+        option(
+            "--at SLICE_TIME",
+            "The last slice time that keeps its place. Default: the site's newest slice, or if the site is "
             "unreachable, a time that stops the fewest subscribers and keeps every event that one has read.",
+            min=0,
         ),
     ] = None,
     absent: Annotated[
-        list[str] | None,
-        typer.Option("--without", metavar="SITE", help="Another site that is down and will be sealed next."),
+        list[str] | None, option("--without SITE", "Another site that is down and will be sealed next.")
     ] = None,
     federation: FederationFile = "sites.toml",
     timeout_s: Timeout = 20.0,
     check: Annotated[
-        bool, typer.Option("--check", help="Change nothing, and name the ids that would stop. Exits with 1 if any.")
+        bool, option("--check", "Change nothing, and name the ids that would stop. Exits with 1 if any.")
     ] = False,
     force: Annotated[
-        bool, typer.Option("--force", help="Seal without a majority. Use it only if the other side has stopped.")
+        bool, option("--force", "Seal without a majority. Use it only if the other side has stopped.")
     ] = False,
 ) -> None:
     """Write the seal at all other sites."""
@@ -154,13 +150,10 @@ def _report(site: str, plan: "SealPlan") -> bool:
 
 def rejoin(
     name: Name,
-    delay_s: Annotated[
-        float,
-        typer.Option("--delay", min=5, max=3600, metavar="SECONDS", help="How soon the rejoin takes effect."),
-    ] = 15.0,
+    delay_s: Annotated[float, option("--delay SECONDS", "How soon the rejoin takes effect.", min=5, max=3600)] = 15.0,
     federation: FederationFile = "sites.toml",
     timeout_s: Timeout = 20.0,
-    force: Annotated[bool, typer.Option("--force", help="Rejoin although an id does not read the site.")] = False,
+    force: Annotated[bool, option("--force", "Rejoin although an id does not read the site.")] = False,
 ) -> None:
     """Write the rejoin at all sites."""
     with _admin(federation, timeout_s) as admin:
@@ -172,7 +165,7 @@ def leave(
     federation: FederationFile = "sites.toml",
     timeout_s: Timeout = 20.0,
     force: Annotated[
-        bool, typer.Option("--force", help="Give up the site's postponed events, and the ids that still need it.")
+        bool, option("--force", "Give up the site's postponed events, and the ids that still need it.")
     ] = False,
 ) -> None:
     """Wait until the site is drained, and write its last seal."""

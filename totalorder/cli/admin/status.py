@@ -20,6 +20,7 @@ from totalorder.cli.options import (
     json_line,
     kafka_settings,
     notice_if_slow,
+    option,
     printable,
 )
 from totalorder.errors import Error, SettingsError
@@ -43,13 +44,9 @@ def register(app: typer.Typer) -> None:
 
 
 def run(
-    watch: Annotated[bool, typer.Option("--watch", help="Repeat until Ctrl-C.")] = False,
-    interval_s: Annotated[
-        float, typer.Option("--interval-s", min=1, max=3_600, help="The pause between repetitions.")
-    ] = 5.0,
-    max_lag_s: Annotated[
-        float, typer.Option("--max-lag-s", min=0, help="A longer wait of an event counts as a problem.")
-    ] = 30.0,
+    watch: Annotated[bool, option("--watch", "Repeat until Ctrl-C.")] = False,
+    interval_s: Annotated[float, option("--interval-s", "The pause between repetitions.", min=1, max=3_600)] = 5.0,
+    max_lag_s: Annotated[float, option("--max-lag-s", "A longer wait of an event counts as a problem.", min=0)] = 30.0,
     metrics_port: MetricsPort = None,
     metrics_host: MetricsHost = LOOPBACK,
     domain: Domain = DEFAULT_DOMAIN,

@@ -25,6 +25,7 @@ from totalorder.cli.options import (
     json_line,
     kafka_settings,
     notice_if_slow,
+    option,
     place_of,
 )
 from totalorder.errors import Error, Rejected, SequencerUnavailable, SettingsError
@@ -64,42 +65,32 @@ def reset(
     id: Annotated[str, typer.Argument(metavar="ID", help="The subscriber id.")],  # noqa: A002
     to: Annotated[
         str | None,
-        typer.Option(
-            "--to",
-            metavar="POINT",
-            help="earliest, now, a position, or a time of publication such as published:2026-11-30T18:00Z. A plain "
+        option(
+            "--to POINT",
+            "earliest, now, a position, or a time of publication such as published:2026-11-30T18:00Z. A plain "
             "time is that of the stamps.",
         ),
     ] = None,
-    skip: Annotated[
-        list[str] | None,
-        typer.Option("--skip", metavar="TOPIC:PARTITION:OFFSET", help="Skip this event, and no other."),
-    ] = None,
+    skip: Annotated[list[str] | None, option("--skip TOPIC:PARTITION:OFFSET", "Skip this event, and no other.")] = None,
     check: Annotated[
-        bool, typer.Option("--check", "--dry-run", help="Count what would be repeated or skipped, and change nothing.")
+        bool, option("--check --dry-run", "Count what would be repeated or skipped, and change nothing.")
     ] = False,
     database: Annotated[
-        str | None,
-        typer.Option("--database", metavar="FILE|URL", help="The position store: a SQLite file or a SQLAlchemy URL."),
+        str | None, option("--database FILE|URL", "The position store: a SQLite file or a SQLAlchemy URL.")
     ] = None,
     position_topic: Annotated[
-        str | None, typer.Option("--position-topic", metavar="TOPIC", help="The position store: a KafkaPositions.")
+        str | None, option("--position-topic TOPIC", "The position store: a KafkaPositions.")
     ] = None,
     position_servers: Annotated[
-        str | None,
-        typer.Option(
-            "--position-servers", metavar="HOST:PORT", help="The brokers of --position-topic, if not the domain's."
-        ),
+        str | None, option("--position-servers HOST:PORT", "The brokers of --position-topic, if not the domain's.")
     ] = None,
     force: Annotated[
-        bool, typer.Option("--force", help="Reset although the last process has not closed. If it runs, it is fenced.")
+        bool, option("--force", "Reset although the last process has not closed. If it runs, it is fenced.")
     ] = False,
     receipts: Annotated[
-        bool, typer.Option("--receipts/--no-receipts", help="Record the skipped events for the lineage tables.")
+        bool, option("--receipts/--no-receipts", "Record the skipped events for the lineage tables.")
     ] = True,
-    timeout_s: Annotated[
-        float, typer.Option("--timeout", min=0.1, metavar="SECONDS", help="Wait this long for the sequencer.")
-    ] = 30.0,
+    timeout_s: Annotated[float, option("--timeout SECONDS", "Wait this long for the sequencer.", min=0.1)] = 30.0,
     domain: Domain = DEFAULT_DOMAIN,
     bootstrap_servers: BootstrapServers = DEFAULT_BOOTSTRAP_SERVERS,
     kafka: Kafka = None,

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from totalorder.cli.admin import repair, retire
-from totalorder.cli.options import DEFAULT_BOOTSTRAP_SERVERS, BootstrapServers, Json, Kafka, kafka_settings
+from totalorder.cli.options import DEFAULT_BOOTSTRAP_SERVERS, BootstrapServers, Json, Kafka, kafka_settings, option
 from totalorder.errors import Error, SettingsError
 
 if TYPE_CHECKING:
@@ -39,11 +39,8 @@ def register(app: typer.Typer) -> None:
 
 def run(
     context: typer.Context,
-    create: Annotated[
-        list[str] | None,
-        typer.Option("--create", metavar="NAME[:PARTITIONS]", help="Create this topic. Repeatable."),
-    ] = None,
-    everything: Annotated[bool, typer.Option("--all", help="List Kafka's internal topics too.")] = False,
+    create: Annotated[list[str] | None, option("--create NAME[:PARTITIONS]", "Create this topic. Repeatable.")] = None,
+    everything: Annotated[bool, option("--all", "List Kafka's internal topics too.")] = False,
     bootstrap_servers: BootstrapServers = DEFAULT_BOOTSTRAP_SERVERS,
     kafka: Kafka = None,
     as_json: Json = False,

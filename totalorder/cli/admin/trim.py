@@ -15,6 +15,7 @@ from totalorder.cli.options import (
     Kafka,
     json_line,
     kafka_settings,
+    option,
 )
 from totalorder.errors import SettingsError
 
@@ -31,9 +32,9 @@ def register(app: typer.Typer) -> None:
 
 def run(
     keep_days: Annotated[
-        float, typer.Option("--keep-days", min=0, max=36_500, help="Keep all requests of this many days.")
+        float, option("--keep-days", "Keep all requests of this many days.", min=0, max=36_500)
     ] = 14.0,
-    check: Annotated[bool, typer.Option("--check", help="Only report what would be deleted.")] = False,
+    check: Annotated[bool, option("--check", "Only report what would be deleted.")] = False,
     domain: Domain = DEFAULT_DOMAIN,
     bootstrap_servers: BootstrapServers = DEFAULT_BOOTSTRAP_SERVERS,
     kafka: Kafka = None,

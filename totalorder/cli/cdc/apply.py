@@ -6,8 +6,6 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Annotated, Any
 
-import typer
-
 from totalorder.cli.admin.metrics_options import LOOPBACK, MetricsHost, MetricsPort
 from totalorder.cli.cdc.options import ExcludedColumns
 from totalorder.cli.options import (
@@ -26,6 +24,7 @@ from totalorder.cli.options import (
     escape_controls,
     kafka_settings,
     logging_to,
+    option,
     stopping_on_signals,
 )
 from totalorder.errors import SettingsError
@@ -40,62 +39,51 @@ _REGISTRY_TIMEOUT_S = 30
 
 
 def run(
-    prefix: Annotated[str, typer.Option("--prefix", help="The connector's topic.prefix.")],
-    id: Annotated[str, typer.Option("--id", help="The subscriber id of this replica.")],  # noqa: A002
-    to: Annotated[
-        str, typer.Option("--to", metavar="URL", help="The target: postgresql://USER@HOST/DATABASE or sqlite:///FILE.")
-    ],
+    prefix: Annotated[str, option("--prefix", "The connector's topic.prefix.")],
+    id: Annotated[str, option("--id", "The subscriber id of this replica.")],  # noqa: A002
+    to: Annotated[str, option("--to URL", "The target: postgresql://USER@HOST/DATABASE or sqlite:///FILE.")],
     tables: Annotated[
         list[str] | None,
-        typer.Option(
-            "--table", metavar="SCHEMA.TABLE", help="A table to replicate. Repeatable.  [default: all of the target]"
-        ),
+        option("--table SCHEMA.TABLE", "A table to replicate. Repeatable.  [default: all of the target]"),
     ] = None,
     exclude: Annotated[
         list[str] | None,
-        typer.Option(
-            "--exclude-table",
-            metavar="SCHEMA.TABLE",
-            help="A table to leave out, with its partitions. * matches any text. Repeatable.",
+        option(
+            "--exclude-table SCHEMA.TABLE", "A table to leave out, with its partitions. * matches any text. Repeatable."
         ),
     ] = None,
     exclude_columns: ExcludedColumns = None,
     adopt: Annotated[
         bool,
-        typer.Option(
-            "--adopt",
-            help="Let a new id start from the target's rows. A snapshot replaces them, but none is awaited.",
-        ),
+        option("--adopt", "Let a new id start from the target's rows. A snapshot replaces them, but none is awaited."),
     ] = False,
     resync: Annotated[
         str | None,
-        typer.Option(
-            "--resync",
-            metavar="TIME",
-            help="Discard everything up to the first complete snapshot that started after this time, such as "
+        option(
+            "--resync TIME",
+            "Discard everything up to the first complete snapshot that started after this time, such as "
             "2026-05-04T09:30:00Z. It has no effect once that snapshot is loaded.",
         ),
     ] = None,
     foreign_keys: Annotated[
         bool,
-        typer.Option(
+        option(
             "--foreign-keys/--no-foreign-keys",
-            help="Enforce the target's foreign keys. Turn it off for cycles that cannot be deferred.",
+            "Enforce the target's foreign keys. Turn it off for cycles that cannot be deferred.",
         ),
     ] = True,
     skip: Annotated[
         list[str] | None,
-        typer.Option(
-            "--skip",
-            metavar="TRANSACTION",
-            help="Discard a transaction that an error has named. The replica then lacks its changes. Repeatable.",
+        option(
+            "--skip TRANSACTION",
+            "Discard a transaction that an error has named. The replica then lacks its changes. Repeatable.",
         ),
     ] = None,
     schema_registry: Annotated[
-        str | None, typer.Option("--schema-registry", metavar="URL", help="Read Avro records, with this registry.")
+        str | None, option("--schema-registry URL", "Read Avro records, with this registry.")
     ] = None,
     live: Annotated[
-        bool, typer.Option("--live", help="Apply transactions without waiting for their stamps, for lower latency.")
+        bool, option("--live", "Apply transactions without waiting for their stamps, for lower latency.")
     ] = False,
     standby: Standby = False,
     lease_s: Lease = 0,

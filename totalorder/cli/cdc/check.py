@@ -15,6 +15,7 @@ from totalorder.cli.options import (
     Kafka,
     escape_controls,
     kafka_settings,
+    option,
 )
 from totalorder.errors import SettingsError
 from totalorder.extras import require
@@ -29,34 +30,28 @@ It changes nothing. The exit code is 1 if there is a problem. Warnings do not ch
 def run(
     connector: Annotated[
         list[str] | None,
-        typer.Option(
-            "--connector",
-            metavar="FILE",
-            help="The connector's settings, as JSON or properties; - reads standard input. Repeatable: give the "
+        option(
+            "--connector FILE",
+            "The connector's settings, as JSON or properties; - reads standard input. Repeatable: give the "
             "worker's file first, to check its converters too.",
         ),
     ] = None,
     prefix: Annotated[
-        str | None, typer.Option("--prefix", help="The connector's topic.prefix.  [default: from --connector]")
+        str | None, option("--prefix", "The connector's topic.prefix.  [default: from --connector]")
     ] = None,
-    to: Annotated[str | None, typer.Option("--to", metavar="URL", help="The target of `cdc apply`.")] = None,
+    to: Annotated[str | None, option("--to URL", "The target of `cdc apply`.")] = None,
     tables: Annotated[
         list[str] | None,
-        typer.Option(
-            "--table",
-            metavar="SCHEMA.TABLE",
-            help="A table to check. Repeatable.  [default: those of --source or --to, or else all that have a topic]",
+        option(
+            "--table SCHEMA.TABLE",
+            "A table to check. Repeatable.  [default: those of --source or --to, or else all that have a topic]",
         ),
     ] = None,
     source: Annotated[
-        str | None,
-        typer.Option(
-            "--source", metavar="URL", help="The source, to check its tables, columns, identities and publication."
-        ),
+        str | None, option("--source URL", "The source, to check its tables, columns, identities and publication.")
     ] = None,
     publication: Annotated[
-        str | None,
-        typer.Option("--publication", metavar="NAME", help="The source's publication.  [default: the connector's]"),
+        str | None, option("--publication NAME", "The source's publication.  [default: the connector's]")
     ] = None,
     excluded_tables: ExcludedTables = None,
     excluded_columns: ExcludedColumns = None,

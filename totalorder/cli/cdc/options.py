@@ -2,15 +2,11 @@
 
 from typing import Annotated
 
-import typer
+from totalorder.cli.options import option
 
 ExcludedTables = Annotated[
-    list[str] | None,
-    typer.Option(
-        "--exclude-table", metavar="SCHEMA.TABLE", help="A table to leave out; * matches any text. Repeatable."
-    ),
+    list[str] | None, option("--exclude-table SCHEMA.TABLE", "A table to leave out; * matches any text. Repeatable.")
 ]
 ExcludedColumns = Annotated[
-    list[str] | None,
-    typer.Option("--exclude-column", metavar="SCHEMA.TABLE.COLUMN", help="A column to leave out. Repeatable."),
+    list[str] | None, option("--exclude-column SCHEMA.TABLE.COLUMN", "A column to leave out. Repeatable.")
 ]

@@ -6,7 +6,7 @@ from typing import Annotated
 import typer
 
 from totalorder.cli.cdc.options import ExcludedColumns, ExcludedTables
-from totalorder.cli.options import escape_controls
+from totalorder.cli.options import escape_controls, option
 from totalorder.errors import Error
 from totalorder.extras import require
 
@@ -19,37 +19,25 @@ _UNKNOWN = 2
 
 
 def run(
-    source: Annotated[
-        str, typer.Option("--source", metavar="URL", help="The source: postgresql://USER@HOST/DATABASE.")
-    ],
-    to: Annotated[str, typer.Option("--to", metavar="URL", help="The target of `cdc apply`.")],
+    source: Annotated[str, option("--source URL", "The source: postgresql://USER@HOST/DATABASE.")],
+    to: Annotated[str, option("--to URL", "The target of `cdc apply`.")],
     tables: Annotated[
         list[str] | None,
-        typer.Option(
-            "--table", metavar="SCHEMA.TABLE", help="A table to compare. Repeatable.  [default: all of both databases]"
-        ),
+        option("--table SCHEMA.TABLE", "A table to compare. Repeatable.  [default: all of both databases]"),
     ] = None,
     excluded_tables: ExcludedTables = None,
     excluded_columns: ExcludedColumns = None,
     wait_s: Annotated[
-        int,
-        typer.Option(
-            "--timeout",
-            min=0,
-            metavar="SECONDS",
-            help="After the scan, wait this long for rows that may lag.",
-        ),
+        int, option("--timeout SECONDS", "After the scan, wait this long for rows that may lag.", min=0)
     ] = 60,
     caught_up: Annotated[
-        bool,
-        typer.Option("--caught-up", help="Assume that the replica does not lag. Use it only while the source is idle."),
+        bool, option("--caught-up", "Assume that the replica does not lag. Use it only while the source is idle.")
     ] = False,
     id: Annotated[  # noqa: A002
-        str | None, typer.Option("--id", help="The id of `cdc apply`, if several ids have written to the replica.")
+        str | None, option("--id", "The id of `cdc apply`, if several ids have written to the replica.")
     ] = None,
     max_rows: Annotated[
-        int,
-        typer.Option("--show", min=0, metavar="ROWS", help="Name this many rows of each table, and count the rest."),
+        int, option("--show ROWS", "Name this many rows of each table, and count the rest.", min=0)
     ] = 20,
 ) -> None:
     """Prints one line per difference. No failure exits with 1, which means "different"."""

@@ -21,7 +21,7 @@ from totalorder.cli.jobs.tables import (
     lazy_session,
     located,
 )
-from totalorder.cli.options import Json, escape_controls, json_line, notice_if_slow, pairs
+from totalorder.cli.options import Json, escape_controls, json_line, notice_if_slow, option, pairs
 from totalorder.errors import SettingsError
 from totalorder.text import few
 from totalorder.user_input import user_path
@@ -32,10 +32,7 @@ if TYPE_CHECKING:
     from totalorder.sinks.audit.verdicts import AuditRunner, Result
     from totalorder.sites.coverage import TableFacts
 
-Parameters = Annotated[
-    list[str] | None,
-    typer.Option("--param", metavar="NAME=VALUE", help="A value for a :name in the SQL. Repeatable."),
-]
+Parameters = Annotated[list[str] | None, option("--param NAME=VALUE", "A value for a :name in the SQL. Repeatable.")]
 _SHOWN = {
     "holds": "[green]holds[/]",
     "violated": "[bold red]VIOLATED[/]",
@@ -69,60 +66,45 @@ def run(
     context: typer.Context,
     tables: Tables = None,
     federation: Annotated[
-        str | None,
-        typer.Option("--federation", metavar="FILE", help="Instead, run the audits across the sites of this file."),
+        str | None, option("--federation FILE", "Instead, run the audits across the sites of this file.")
     ] = None,
-    only: Annotated[
-        list[str] | None, typer.Option("--only", metavar="NAME", help="Run only this built-in audit. Repeatable.")
-    ] = None,
+    only: Annotated[list[str] | None, option("--only NAME", "Run only this built-in audit. Repeatable.")] = None,
     sql: Annotated[
         list[Path] | None,
-        typer.Option(
-            "--sql", metavar="FILE", help="Run your own audit instead: a query whose rows are violations. Repeatable."
-        ),
+        option("--sql FILE", "Run your own audit instead: a query whose rows are violations. Repeatable."),
     ] = None,
     param: Parameters = None,
     max_rows: Annotated[
         int,
-        typer.Option(
-            "--rows",
-            min=0,
-            metavar="N",
-            help="Show at most this many rows per audit. Unless it is given, "
+        option(
+            "--rows N",
+            "Show at most this many rows per audit. Unless it is given, "
             "`latency` shows all subscribers, and a report that --only names 1,000 rows.",
+            min=0,
         ),
     ] = 10,
-    html: Annotated[
-        Path | None, typer.Option("--html", metavar="FILE", help="Also write an HTML report to this file.")
-    ] = None,
+    html: Annotated[Path | None, option("--html FILE", "Also write an HTML report to this file.")] = None,
     spark: Spark = None,
     as_json: Json = False,
     incremental: Annotated[
-        bool, typer.Option("--incremental", help="Check only what is new since the last such run, and record it.")
+        bool, option("--incremental", "Check only what is new since the last such run, and record it.")
     ] = False,
     acknowledge: Annotated[
-        bool,
-        typer.Option("--acknowledge", help="With --incremental, let later runs continue after this run's violations."),
+        bool, option("--acknowledge", "With --incremental, let later runs continue after this run's violations.")
     ] = False,
     first: Annotated[
-        str | None,
-        typer.Option("--from", metavar="POINT", help="Start at this position, time (2026-11-01T12:00) or age (2h)."),
+        str | None, option("--from POINT", "Start at this position, time (2026-11-01T12:00) or age (2h).")
     ] = None,
-    last: Annotated[
-        str | None, typer.Option("--until", metavar="POINT", help="End at this position, time or age.")
-    ] = None,
+    last: Annotated[str | None, option("--until POINT", "End at this position, time or age.")] = None,
     engine: Annotated[
         Literal["auto", "spark"],
-        typer.Option(
-            "--engine", help="With auto, built-in reports, and audits of up to ten million rows, run without Spark."
-        ),
+        option("--engine", "With auto, built-in reports, and audits of up to ten million rows, run without Spark."),
     ] = "auto",
     allow_gaps: Annotated[
         list[str] | None,
-        typer.Option(
-            "--allow-gaps",
-            metavar="ID",
-            help="With --federation: this id leaves out events on purpose, so its gaps are no violation. Repeatable.",
+        option(
+            "--allow-gaps ID",
+            "With --federation: this id leaves out events on purpose, so its gaps are no violation. Repeatable.",
         ),
     ] = None,
     config: Config = None,

@@ -8,6 +8,7 @@ import typer
 
 from totalorder.cli.jobs.rows import write_lines
 from totalorder.cli.jobs.tables import Config, Spark, Tables, failures_exit_2, lazy_session, located
+from totalorder.cli.options import option
 from totalorder.errors import SettingsError
 
 if TYPE_CHECKING:
@@ -31,8 +32,7 @@ def register(app: typer.Typer) -> None:
 def run(
     tables: Tables = None,
     schema: Annotated[
-        str | None,
-        typer.Option("--schema", metavar="[CATALOG.]NAME", help="The schema to create.  [default: totalorder_DOMAIN]"),
+        str | None, option("--schema [CATALOG.]NAME", "The schema to create.  [default: totalorder_DOMAIN]")
     ] = None,
     spark: Spark = None,
     config: Config = None,

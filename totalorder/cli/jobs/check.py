@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from totalorder.cli.jobs.options import SEQUENCER, ConfigFile, command_of, given_flags, shared_options
-from totalorder.cli.options import Json, escape_controls, json_line
+from totalorder.cli.options import Json, escape_controls, json_line, option
 
 if TYPE_CHECKING:
     from totalorder.streaming.driver.diagnosis import Diagnosis
@@ -37,21 +37,18 @@ def register(app: typer.Typer) -> None:
 @shared_options(*SEQUENCER, "replication_factor", "topic_configs", "spark")
 def run(
     config: ConfigFile = None,
-    acls: Annotated[bool, typer.Option("--acls", help="Print the ACLs even if no permission is missing.")] = False,
+    acls: Annotated[bool, option("--acls", "Print the ACLs even if no permission is missing.")] = False,
     exports: Annotated[
         list[str] | None,
-        typer.Option(
-            "--export-to",
-            metavar="TOPIC",
-            help="Also print the ACLs of an export to this topic. Repeatable.  [default: a placeholder]",
+        option(
+            "--export-to TOPIC", "Also print the ACLs of an export to this topic. Repeatable.  [default: a placeholder]"
         ),
     ] = None,
     groups: Annotated[
         list[str] | None,
-        typer.Option(
-            "--group",
-            metavar="NAME",
-            help="Also print the ACL of a subscriber that replaces this consumer group. Repeatable.  "
+        option(
+            "--group NAME",
+            "Also print the ACL of a subscriber that replaces this consumer group. Repeatable.  "
             "[default: a placeholder]",
         ),
     ] = None,

@@ -6,6 +6,7 @@ import typer
 
 from totalorder.cli.jobs.audit import time_of
 from totalorder.cli.jobs.options import SERVICE, ConfigFile, command_of, given_flags, shared_options
+from totalorder.cli.options import option
 from totalorder.errors import SettingsError
 
 _HELP = """Record a domain's history in Delta tables until Ctrl-C. It is safe to stop or kill it at any time.
@@ -23,50 +24,39 @@ def register(app: typer.Typer) -> None:
 @shared_options(*SERVICE, "broker_timeout_s", "standstill_timeout_s", "master", "spark")
 def run(
     config: ConfigFile = None,
-    tables: Annotated[
-        str | None, typer.Option("--tables", help="Root of the tables: a directory, or a URI.  [required]")
-    ] = None,
+    tables: Annotated[str | None, option("--tables", "Root of the tables: a directory, or a URI.  [required]")] = None,
     payload: Annotated[
-        bool | None, typer.Option("--payload/--no-payload", help="Also store the events' values.  [default: no]")
+        bool | None, option("--payload/--no-payload", "Also store the events' values.  [default: no]")
     ] = None,
-    keys: Annotated[
-        bool | None, typer.Option("--keys/--no-keys", help="Also store the events' keys.  [default: no]")
-    ] = None,
+    keys: Annotated[bool | None, option("--keys/--no-keys", "Also store the events' keys.  [default: no]")] = None,
     headers: Annotated[
-        bool | None, typer.Option("--headers/--no-headers", help="Also store the events' headers.  [default: no]")
+        bool | None, option("--headers/--no-headers", "Also store the events' headers.  [default: no]")
     ] = None,
     until_caught_up: Annotated[
-        bool, typer.Option("--until-caught-up", help="Exit after writing everything that is in Kafka now.")
+        bool, option("--until-caught-up", "Exit after writing everything that is in Kafka now.")
     ] = False,
-    compact: Annotated[
-        bool, typer.Option("--compact", help="Merge small files, delete obsolete ones, and exit.")
-    ] = False,
+    compact: Annotated[bool, option("--compact", "Merge small files, delete obsolete ones, and exit.")] = False,
     auto_compact: Annotated[
-        bool | None,
-        typer.Option("--auto-compact/--no-auto-compact", help="Compact the tables while running.  [default: yes]"),
+        bool | None, option("--auto-compact/--no-auto-compact", "Compact the tables while running.  [default: yes]")
     ] = None,
     retention_days: Annotated[
-        float | None,
-        typer.Option("--retention-days", help="Compaction keeps files that are younger than this."),
+        float | None, option("--retention-days", "Compaction keeps files that are younger than this.")
     ] = None,
-    interval_s: Annotated[float | None, typer.Option("--interval-s", help="Interval between micro-batches.")] = None,
+    interval_s: Annotated[float | None, option("--interval-s", "Interval between micro-batches.")] = None,
     batch_records: Annotated[
-        int | None,
-        typer.Option("--batch-records", help="Approximate maximum number of Kafka records in a micro-batch."),
+        int | None, option("--batch-records", "Approximate maximum number of Kafka records in a micro-batch.")
     ] = None,
     audit: Annotated[
-        bool | None,
-        typer.Option("--audit/--no-audit", help="Run the incremental audits as the tables grow.  [default: no]"),
+        bool | None, option("--audit/--no-audit", "Run the incremental audits as the tables grow.  [default: no]")
     ] = None,
     audit_interval_s: Annotated[
-        float | None, typer.Option("--audit-interval-s", help="Pause between two incremental audits.")
+        float | None, option("--audit-interval-s", "Pause between two incremental audits.")
     ] = None,
     delete_before: Annotated[
         str | None,
-        typer.Option(
-            "--delete-before",
-            metavar="TIME",
-            help="With --compact, delete the audited rows before this time or age, such as 2026-11-01 or 90d.  "
+        option(
+            "--delete-before TIME",
+            "With --compact, delete the audited rows before this time or age, such as 2026-11-01 or 90d.  "
             "[default: keep all]",
         ),
     ] = None,

@@ -9,117 +9,87 @@ from pathlib import Path
 from pkgutil import resolve_name
 from typing import Annotated, Any
 
-import typer
 from typer.core import TyperOption
 
 from totalorder.cli.admin.metrics_options import JobMetricsHost, MetricsPort
 from totalorder.cli.help import Command
-from totalorder.cli.options import kafka_settings, pairs, spark_settings
+from totalorder.cli.options import kafka_settings, option, pairs, spark_settings
 from totalorder.errors import SettingsError
 
-ConfigFile = Annotated[Path | None, typer.Option("--config", "-c", help="TOML file with settings.  [default: none]")]
+ConfigFile = Annotated[Path | None, option("--config -c", "TOML file with settings.  [default: none]")]
+DryRun = Annotated[bool, option("--check", "Dry run: report what would be done.")]
 _LEADING: dict[str, object] = {
     "config": ConfigFile,
-    "domain": Annotated[
-        str | None, typer.Option("--domain", "-d", help="The domain: a set of topics that share one order.")
-    ],
+    "domain": Annotated[str | None, option("--domain -d", "The domain: a set of topics that share one order.")],
     "bootstrap_servers": Annotated[
-        str | None, typer.Option("--bootstrap-servers", "-b", metavar="HOST:PORT,…", help="Kafka bootstrap servers.")
+        str | None, option("--bootstrap-servers -b HOST:PORT,…", "Kafka bootstrap servers.")
     ],
-    "topics": Annotated[
-        str | None,
-        typer.Option("--topics", metavar="NAME,…", help="The Kafka topics to order.  [required, or a pattern]"),
-    ],
+    "topics": Annotated[str | None, option("--topics NAME,…", "The Kafka topics to order.  [required, or a pattern]")],
     "topic_pattern": Annotated[
         str | None,
-        typer.Option(
-            "--pattern",
-            metavar="REGEX",
-            help="Regular expression for the whole name of an event topic.  [required, or topics]",
-        ),
+        option("--pattern REGEX", "Regular expression for the whole name of an event topic.  [required, or topics]"),
     ],
     "topic_by": Annotated[
-        str | None, typer.Option("--topic-by", help='Source of the pub/sub topic: "topic", "key" or "header:NAME".')
+        str | None, option("--topic-by", 'Source of the pub/sub topic: "topic", "key" or "header:NAME".')
     ],
     "checkpoint_dir": Annotated[
-        str | None, typer.Option("--checkpoint-dir", help="Directory or URI of the job's state.  [required]")
+        str | None, option("--checkpoint-dir", "Directory or URI of the job's state.  [required]")
     ],
     "min_subscriptions": Annotated[
         int | None,
-        typer.Option(
-            "--min-subscriptions",
-            "-m",
-            help="Subscriptions that must contain two topics for them to be ordered: 1 or 2.",
-        ),
+        option("--min-subscriptions -m", "Subscriptions that must contain two topics for them to be ordered: 1 or 2."),
     ],
-    "shards": Annotated[int | None, typer.Option("--shards", help="Number of shards that stamp in parallel.")],
+    "shards": Annotated[int | None, option("--shards", "Number of shards that stamp in parallel.")],
     "stamps_partitions": Annotated[
-        int | None,
-        typer.Option("--stamps-partitions", help="Number of stamps partitions. Only `reshard` can change it later."),
+        int | None, option("--stamps-partitions", "Number of stamps partitions. Only `reshard` can change it later.")
     ],
     "keyframe_every": Annotated[
-        int | None,
-        typer.Option("--keyframe-every", help="Events of a topic between stamps that carry all clock entries."),
+        int | None, option("--keyframe-every", "Events of a topic between stamps that carry all clock entries.")
     ],
 }
 """Shared options, by the name of their setting. The help lists these before a command's own, and the others after."""
 _TRAILING: dict[str, object] = {
     "broker_timeout_s": Annotated[
         float | None,
-        typer.Option("--broker-timeout-s", help="A broker that does not respond for this long counts as unreachable."),
+        option("--broker-timeout-s", "A broker that does not respond for this long counts as unreachable."),
     ],
     "standstill_timeout_s": Annotated[
-        float | None,
-        typer.Option(
-            "--stall-timeout-s",
-            help="Exit if the job is stalled for this long. It logs warnings first.",
-        ),
+        float | None, option("--stall-timeout-s", "Exit if the job is stalled for this long. It logs warnings first.")
     ],
-    "master": Annotated[
-        str | None, typer.Option("--master", help="Spark master URL, unless spark-submit provides one.")
-    ],
-    "log_format": Annotated[str | None, typer.Option("--log-format", help='Log format: "console" or "json".')],
+    "master": Annotated[str | None, option("--master", "Spark master URL, unless spark-submit provides one.")],
+    "log_format": Annotated[str | None, option("--log-format", 'Log format: "console" or "json".')],
     "metrics_port": MetricsPort,
     "metrics_host": JobMetricsHost,
     "replication_factor": Annotated[
         int | None,
-        typer.Option(
+        option(
             "--replication-factor",
-            help="Replication factor of the internal topics. -1 uses the broker's default.  "
+            "Replication factor of the internal topics. -1 uses the broker's default.  "
             "[default: 3, or the number of brokers if lower]",
         ),
     ],
     "topic_configs": Annotated[
         list[str] | None,
-        typer.Option(
-            "--topic-config",
-            metavar="KEY=VALUE",
-            help="A Kafka config for creating the internal topics, such as segment.ms or positions.segment.ms. "
+        option(
+            "--topic-config KEY=VALUE",
+            "A Kafka config for creating the internal topics, such as segment.ms or positions.segment.ms. "
             "Repeatable.  [default: none]",
         ),
     ],
     "control_key_file": Annotated[
         str | None,
-        typer.Option(
-            "--control-key-file",
-            metavar="FILE",
-            help="File with control keys and public keys, one per line. Makes signatures mandatory.  [default: none]",
+        option(
+            "--control-key-file FILE",
+            "File with control keys and public keys, one per line. Makes signatures mandatory.  [default: none]",
         ),
     ],
     "kafka": Annotated[
-        list[str] | None,
-        typer.Option("--kafka", metavar="KEY=VALUE", help="A Kafka client setting. Repeatable.  [default: none]"),
+        list[str] | None, option("--kafka KEY=VALUE", "A Kafka client setting. Repeatable.  [default: none]")
     ],
     "kafka_config": Annotated[
-        str | None,
-        typer.Option(
-            "--kafka-config", metavar="FILE", help="Kafka client settings in a properties file.  [default: none]"
-        ),
+        str | None, option("--kafka-config FILE", "Kafka client settings in a properties file.  [default: none]")
     ],
-    "spark": Annotated[
-        list[str] | None,
-        typer.Option("--spark", metavar="KEY=VALUE", help="A Spark setting. Repeatable.  [default: none]"),
-    ],
+    "spark": Annotated[list[str] | None, option("--spark KEY=VALUE", "A Spark setting. Repeatable.  [default: none]")],
 }
 FLAG_OF = {
     "topic_pattern": "--pattern",
@@ -168,15 +138,15 @@ def command_of(models: Iterable[str] = _SEQUENCER_MODELS, *, required: tuple[str
         def format_help(self, ctx: Any, formatter: Any) -> None:
             """Formats the help with the defaults added, and with the setting's name where the flag differs from it."""
             defaults = {name: default for model in models for name, default in _defaults(resolve_name(model)).items()}
-            for option in self.params:
-                if not isinstance(option, TyperOption) or option.name not in defaults:
+            for parameter in self.params:
+                if not isinstance(parameter, TyperOption) or parameter.name not in defaults:
                     continue
-                if option.name in FLAG_OF:
-                    option.help = f"{option.help}  [setting: {option.name}]"
-                if option.name in required:
-                    option.help = f"{option.help}  [required]"
-                elif _is_shown(default := defaults[option.name]):
-                    option.help = f"{option.help}  [default: {default}]"
+                if parameter.name in FLAG_OF:
+                    parameter.help = f"{parameter.help}  [setting: {parameter.name}]"
+                if parameter.name in required:
+                    parameter.help = f"{parameter.help}  [required]"
+                elif _is_shown(default := defaults[parameter.name]):
+                    parameter.help = f"{parameter.help}  [default: {default}]"
             super().format_help(ctx, formatter)
 
         def invoke(self, ctx: Any) -> Any:

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from totalorder.cli.jobs.options import SEQUENCER, ConfigFile, command_of, given_flags, shared_options
-from totalorder.cli.options import Json
+from totalorder.cli.jobs.options import SEQUENCER, ConfigFile, DryRun, command_of, given_flags, shared_options
+from totalorder.cli.options import Json, option
 from totalorder.errors import SettingsError
 
 if TYPE_CHECKING:
@@ -47,22 +47,18 @@ def run(
     context: typer.Context,
     config: ConfigFile = None,
     checkpoint_dir: Annotated[
-        str | None,
-        typer.Option("--checkpoint-dir", help="An empty directory or URI for the new checkpoint.  [required]"),
+        str | None, option("--checkpoint-dir", "An empty directory or URI for the new checkpoint.  [required]")
     ] = None,
-    shards: Annotated[
-        int | None, typer.Option("--shards", help="Number of parallel shards in the new checkpoint.")
-    ] = None,
+    shards: Annotated[int | None, option("--shards", "Number of parallel shards in the new checkpoint.")] = None,
     former_key_file: Annotated[
         str | None,
-        typer.Option(
-            "--former-key-file",
-            metavar="FILE",
-            help="File with the keys removed from --control-key-file since the last snapshot. They verify only "
+        option(
+            "--former-key-file FILE",
+            "File with the keys removed from --control-key-file since the last snapshot. They verify only "
             "requests that the job has already answered. This option exists only as a flag.",
         ),
     ] = None,
-    check: Annotated[bool, typer.Option("--check", help="Dry run: report what would be done.")] = False,
+    check: DryRun = False,
     as_json: Json = False,
     **shared: Any,
 ) -> None:

@@ -14,6 +14,7 @@ from totalorder.cli.options import (
     Domain,
     Kafka,
     kafka_settings,
+    option,
 )
 
 _HELP = """Keep live delivery going while the sequencer is down, until Ctrl-C.
@@ -32,39 +33,29 @@ def run(
     domain: Domain = DEFAULT_DOMAIN,
     bootstrap_servers: BootstrapServers = DEFAULT_BOOTSTRAP_SERVERS,
     look_ms: Annotated[
-        float,
-        typer.Option("--sample-interval-ms", min=1, max=60_000, help="The least time between two offset samples."),
+        float, option("--sample-interval-ms", "The least time between two offset samples.", min=1, max=60_000)
     ] = 5,
     idle_look_ms: Annotated[
         float,
-        typer.Option(
-            "--idle-sample-interval-ms",
-            min=1,
-            max=10_000,
-            help="The time between offset samples of an idle domain.",
-        ),
+        option("--idle-sample-interval-ms", "The time between offset samples of an idle domain.", min=1, max=10_000),
     ] = 10,
     look_patience_ms: Annotated[
         float,
-        typer.Option(
-            "--sample-timeout-ms", min=0, max=600_000, help="How long offset sampling waits for an unresponsive broker."
-        ),
+        option("--sample-timeout-ms", "How long offset sampling waits for an unresponsive broker.", min=0, max=600_000),
     ] = 10_000,
     broker_timeout_s: Annotated[
         float,
-        typer.Option(
+        option(
             "--broker-timeout-s",
+            "How much longer it waits for a new leader if a replica has records that no sample includes.",
             min=0,
             max=3_600,
-            help="How much longer it waits for a new leader if a replica has records that no sample includes.",
         ),
     ] = 15,
     wait: Annotated[
-        bool, typer.Option("--wait", help="Wait for Kafka and the sequencer's first start, instead of failing.")
+        bool, option("--wait", "Wait for Kafka and the sequencer's first start, instead of failing.")
     ] = False,
-    log_format: Annotated[
-        Literal["console", "json"], typer.Option("--log-format", metavar="console|json", help="Log format.")
-    ] = "console",
+    log_format: Annotated[Literal["console", "json"], option("--log-format console|json", "Log format.")] = "console",
     metrics_port: MetricsPort = None,
     metrics_host: MetricsHost = LOOPBACK,
     federation: Clocks = None,

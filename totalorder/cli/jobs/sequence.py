@@ -8,6 +8,7 @@ import typer
 
 from totalorder.cli.federation import Clocks, SiteName, following_clocks
 from totalorder.cli.jobs.options import SEQUENCER, SERVICE, ConfigFile, command_of, given_flags, shared_options
+from totalorder.cli.options import option
 from totalorder.interrupts import interrupts_kept
 
 _HELP = """Run the sequencer job until Ctrl-C. It is safe to stop or kill it at any time.
@@ -31,88 +32,67 @@ def run(
     config: ConfigFile = None,
     topic_order: Annotated[
         str | None,
-        typer.Option(
-            "--topic-order",
-            metavar="NAME,…",
-            help="Event topics in tie-break order: earlier topics come first.  [default: none]",
-        ),
+        option("--topic-order NAME,…", "Event topics in tie-break order: earlier topics come first.  [default: none]"),
     ] = None,
     trigger_ms: Annotated[
         str | None,
-        typer.Option(
-            "--trigger-ms",
-            metavar="N|auto",
-            help="Interval between batches. 0 starts one as soon as there is input. auto is recommended: it slows to "
+        option(
+            "--trigger-ms N|auto",
+            "Interval between batches. 0 starts one as soon as there is input. auto is recommended: it slows to "
             "one every 3 s while all subscribers are live.",
         ),
     ] = None,
     starting_offsets: Annotated[
         str | None,
-        typer.Option(
+        option(
             "--starting-offsets",
-            help='Where a new domain starts reading: "earliest", "latest", a time such as 2026-03-01T09:00Z, '
+            'Where a new domain starts reading: "earliest", "latest", a time such as 2026-03-01T09:00Z, '
             'consumer groups such as groups:billing,shipping, or offsets such as {"orders": {"0": 42}}.',
         ),
     ] = None,
     unroutable: Annotated[
-        str | None, typer.Option("--unroutable", help='For an event without a valid pub/sub topic: "skip" or "fail".')
+        str | None, option("--unroutable", 'For an event without a valid pub/sub topic: "skip" or "fail".')
     ] = None,
     on_topic_deleted: Annotated[
-        str | None, typer.Option("--on-topic-deleted", help='When an event topic is deleted: "retire" it or "stop".')
+        str | None, option("--on-topic-deleted", 'When an event topic is deleted: "retire" it or "stop".')
     ] = None,
     on_data_loss: Annotated[
         str | None,
-        typer.Option(
-            "--on-data-loss", help='When events expire before they are stamped: "fail", or "record" the loss.'
-        ),
+        option("--on-data-loss", 'When events expire before they are stamped: "fail", or "record" the loss.'),
     ] = None,
     max_events_per_batch: Annotated[
-        int | None, typer.Option("--max-events-per-batch", help="Approximate maximum number of events in a batch.")
+        int | None, option("--max-events-per-batch", "Approximate maximum number of events in a batch.")
     ] = None,
-    reading_tasks: Annotated[
-        int | None, typer.Option("--reading-tasks", help="Number of tasks that read a large batch.")
-    ] = None,
+    reading_tasks: Annotated[int | None, option("--reading-tasks", "Number of tasks that read a large batch.")] = None,
     look_ms: Annotated[
-        float | None,
-        typer.Option("--sample-interval-ms", help="Minimum interval between samples of all partitions' end offsets."),
+        float | None, option("--sample-interval-ms", "Minimum interval between samples of all partitions' end offsets.")
     ] = None,
     idle_look_ms: Annotated[
-        float | None,
-        typer.Option(
-            "--idle-sample-interval-ms",
-            help="Interval between offset samples while no events arrive.",
-        ),
+        float | None, option("--idle-sample-interval-ms", "Interval between offset samples while no events arrive.")
     ] = None,
     heartbeat_ms: Annotated[
-        float | None, typer.Option("--heartbeat-ms", help="How often an idle sampler appends to the slice log.")
+        float | None, option("--heartbeat-ms", "How often an idle sampler appends to the slice log.")
     ] = None,
     look_warn_ms: Annotated[
-        float | None,
-        typer.Option("--sample-warn-ms", help="Warn if an offset sample is later than this."),
+        float | None, option("--sample-warn-ms", "Warn if an offset sample is later than this.")
     ] = None,
     look_patience_ms: Annotated[
-        float | None,
-        typer.Option(
-            "--sample-timeout-ms",
-            help="How long offset sampling waits for an unresponsive broker.",
-        ),
+        float | None, option("--sample-timeout-ms", "How long offset sampling waits for an unresponsive broker.")
     ] = None,
     topic_poll_s: Annotated[
-        float | None, typer.Option("--topic-poll-s", help="How often to check for new and recreated topics.")
+        float | None, option("--topic-poll-s", "How often to check for new and recreated topics.")
     ] = None,
     fast_checkpoint_fs: Annotated[
         bool | None,
-        typer.Option(
+        option(
             "--fast-checkpoint-fs/--plain-checkpoint-fs",
-            help="Write checkpoints without forking a process for each file.  "
+            "Write checkpoints without forking a process for each file.  "
             "[default: fast with a local master and a local directory]",
         ),
     ] = None,
     verbose: Annotated[
         bool | None,
-        typer.Option(
-            "--verbose/--no-verbose", help="Log a line for each batch.  [default: a summary every few seconds]"
-        ),
+        option("--verbose/--no-verbose", "Log a line for each batch.  [default: a summary every few seconds]"),
     ] = None,
     federation: Clocks = None,
     site: SiteName = None,

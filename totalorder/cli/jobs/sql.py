@@ -25,7 +25,7 @@ from totalorder.cli.jobs.tables import (
     open_local,
     opened,
 )
-from totalorder.cli.options import Json, notice_if_slow
+from totalorder.cli.options import Json, notice_if_slow, option
 from totalorder.errors import SettingsError
 from totalorder.user_input import expand_home
 
@@ -66,21 +66,16 @@ def run(
         typer.Argument(metavar="SELECT…", help="Spark SQL on the tables in docs/reference/lineage-schema.md."),
     ] = None,
     tables: Tables = None,
-    file: Annotated[
-        Path | None, typer.Option("--file", "-f", metavar="FILE", help="Read the query from this file.")
-    ] = None,
+    file: Annotated[Path | None, option("--file -f FILE", "Read the query from this file.")] = None,
     max_rows: Annotated[
-        int,
-        typer.Option(
-            "--rows", min=1, metavar="N", help="Show at most this many rows. --json and --csv have no default limit."
-        ),
+        int, option("--rows N", "Show at most this many rows. --json and --csv have no default limit.", min=1)
     ] = 1000,
     param: Parameters = None,
     spark: Spark = None,
     as_json: Json = False,
-    as_csv: Annotated[bool, typer.Option("--csv", help="Print CSV with a header, for spreadsheets.")] = False,
+    as_csv: Annotated[bool, option("--csv", "Print CSV with a header, for spreadsheets.")] = False,
     engine: Annotated[
-        Literal["auto", "spark"], typer.Option("--engine", help="With auto, simple queries run without Spark.")
+        Literal["auto", "spark"], option("--engine", "With auto, simple queries run without Spark.")
     ] = "auto",
     config: Config = None,
 ) -> None:

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from totalorder.cli.options import notice_if_slow, spark_settings
+from totalorder.cli.options import notice_if_slow, option, spark_settings
 from totalorder.defects import defect_in
 from totalorder.errors import Error, SettingsError
 from totalorder.extras import missing_extra, problem_of
@@ -21,16 +21,11 @@ if TYPE_CHECKING:
 
     from totalorder.sinks.audit.query.engine import Engine
 
-Tables = Annotated[
-    str | None, typer.Option("--tables", "-t", metavar="DIR", help="Root of the lineage tables: a directory, or a URI.")
-]
+Tables = Annotated[str | None, option("--tables -t DIR", "Root of the lineage tables: a directory, or a URI.")]
 Config = Annotated[
-    Path | None,
-    typer.Option(
-        "--config", "-c", metavar="FILE", help="The lineage job's TOML file, for its tables and Spark settings."
-    ),
+    Path | None, option("--config -c FILE", "The lineage job's TOML file, for its tables and Spark settings.")
 ]
-Spark = Annotated[list[str] | None, typer.Option("--spark", metavar="KEY=VALUE", help="A Spark setting. Repeatable.")]
+Spark = Annotated[list[str] | None, option("--spark KEY=VALUE", "A Spark setting. Repeatable.")]
 _JAVA = {"spark.driver.memory": "2g", "spark.driver.extraJavaOptions": f"{SHORT_RUN} -XX:+ExitOnOutOfMemoryError"}
 """A JVM that survives running out of memory can lose the thread that returns the rows, and the command would hang."""
 

@@ -8,7 +8,7 @@ from typing import Annotated
 import typer
 
 from totalorder.cli.jobs.tables import Config, Spark, Tables, failures_exit_2, located, opened
-from totalorder.cli.options import json_line, notice_if_slow, pairs
+from totalorder.cli.options import json_line, notice_if_slow, option, pairs
 from totalorder.errors import SettingsError
 
 _SHOWN_EVENTS = 100
@@ -30,34 +30,23 @@ def register(app: typer.Typer) -> None:
 @failures_exit_2()
 def run(
     tables: Tables = None,
-    key: Annotated[
-        str | None, typer.Option("--key", metavar="TEXT", help="The record's key. It needs `lineage --keys`.")
-    ] = None,
-    key_hex: Annotated[
-        str | None, typer.Option("--key-hex", metavar="HEX", help="A binary key, as hexadecimal digits.")
-    ] = None,
-    header: Annotated[
-        str | None, typer.Option("--header", metavar="NAME=VALUE", help="A header. It needs `lineage --headers`.")
-    ] = None,
-    topic: Annotated[str | None, typer.Option("--topic", metavar="NAME", help="Only events of this topic.")] = None,
-    partition: Annotated[
-        int | None, typer.Option("--partition", min=0, max=_MAX_NUMBER, metavar="N", help="Only this partition.")
-    ] = None,
-    offset: Annotated[
-        int | None, typer.Option("--offset", min=0, max=_MAX_NUMBER, metavar="N", help="Only this offset.")
-    ] = None,
+    key: Annotated[str | None, option("--key TEXT", "The record's key. It needs `lineage --keys`.")] = None,
+    key_hex: Annotated[str | None, option("--key-hex HEX", "A binary key, as hexadecimal digits.")] = None,
+    header: Annotated[str | None, option("--header NAME=VALUE", "A header. It needs `lineage --headers`.")] = None,
+    topic: Annotated[str | None, option("--topic NAME", "Only events of this topic.")] = None,
+    partition: Annotated[int | None, option("--partition N", "Only this partition.", min=0, max=_MAX_NUMBER)] = None,
+    offset: Annotated[int | None, option("--offset N", "Only this offset.", min=0, max=_MAX_NUMBER)] = None,
     limit: Annotated[
         int | None,
-        typer.Option(
-            "--limit",
+        option(
+            "--limit N",
+            f"Show the last N events. The default is {_SHOWN_EVENTS}, or all with --json.",
             min=1,
             max=_MAX_EVENTS,
-            metavar="N",
-            help=f"Show the last N events. The default is {_SHOWN_EVENTS}, or all with --json.",
         ),
     ] = None,
     spark: Spark = None,
-    as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object.")] = False,
+    as_json: Annotated[bool, option("--json", "Print one JSON object.")] = False,
     config: Config = None,
 ) -> None:
     """Prints the trace."""

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from totalorder.cli.jobs.options import ConfigFile, command_of, given_flags, shared_options
-from totalorder.cli.options import Json
+from totalorder.cli.options import Json, option
 from totalorder.user_input import expand_home
 
 if TYPE_CHECKING:
@@ -36,12 +36,9 @@ def register(app: typer.Typer) -> None:
 def run(
     config: ConfigFile = None,
     tables: Annotated[
-        str | None,
-        typer.Option(
-            "--tables", metavar="DIR", help="The root of the lineage tables.  [default: leave them as they are]"
-        ),
+        str | None, option("--tables DIR", "The root of the lineage tables.  [default: leave them as they are]")
     ] = None,
-    check: Annotated[bool, typer.Option("--check", help="Dry run: convert everything, but write nothing.")] = False,
+    check: Annotated[bool, option("--check", "Dry run: convert everything, but write nothing.")] = False,
     as_json: Json = False,
     **shared: Any,
 ) -> None:
