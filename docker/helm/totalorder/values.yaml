@@ -126,7 +126,7 @@ exports: {}
 #    args: [--partitions=12]
 #    resources: {requests: {cpu: 500m, memory: 384Mi}, limits: {cpu: "2", memory: 512Mi}}
 
-# Database replicas (docs/guides/cdc-replica.md). Each entry is a Deployment of `cdc apply`, with keys as for `exports`.
+# Database replicas (docs/guides/cdc.md). Each entry is a Deployment of `cdc apply`, with keys as for `exports`.
 cdcReplicas: {}
 #  reports:
 #    prefix: shop

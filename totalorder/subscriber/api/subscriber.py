@@ -169,7 +169,7 @@ class Subscriber(Hostable[Handed]):
             SettingsError when its stamp arrives, and later events may have been delivered by then.
         max_unconfirmed: With `live`, delivery waits for the job once this many delivered events have no stamp yet.
             Each takes 20 bytes. The default is 20,000,000.
-        federation: A federation file (docs/guides/sites-direct.md), or a Federation. The topics are then names such as
+        federation: A federation file (docs/guides/sites.md), or a Federation. The topics are then names such as
             "eu/orders", and the events of all their sites arrive in one order. It replaces `domain`,
             `bootstrap_servers` and `kafka`.
         home: With `federation`: the site that stores the position, which should be near. By default it is the
