@@ -8,7 +8,7 @@ import typer
 from reference_markdown import escape, one_line, table
 
 from totalorder.cli.app import build_app
-from totalorder.cli.help import FORMER_FLAGS, command_name, help_row
+from totalorder.cli.help import command_name
 
 TOP = """# Commands
 
@@ -26,10 +26,6 @@ read their [settings](settings.md) from a file and from the environment.
 | 2 | The usage or the settings were wrong. |
 | 130 | The command was interrupted by Ctrl-C. |
 | 141 | The program reading the output closed the pipe, as `head` does. No error is printed. |
-
-## Former spellings
-
-These spellings still work, but help does not list them. Settings and environment variables have not been renamed.
 """
 
 
@@ -44,8 +40,7 @@ def commands(parent: typer.Context | None = None) -> Iterator[typer.Context]:
 
 
 def page() -> str:
-    former = FORMER_FLAGS | {"--log-format text": "--log-format console"}
-    parts = [TOP, table(("Former", "Current"), [(f"`{old}`", f"`{new}`") for old, new in former.items()])]
+    parts = [TOP]
     first_with: dict[str, str] = {}
     for context in commands():
         name = command_name(context)
@@ -53,7 +48,7 @@ def page() -> str:
         command.get_help(context)  # the jobs' commands add their defaults to the options when help is first rendered
         usage = " ".join(["totalorder", name, *command.collect_usage_pieces(context)])
         parts += [f"##{'#' * name.count(' ')} {name}\n", f"```text\n{usage}\n```\n", _description(command.help or "")]
-        records = filter(None, (help_row(parameter, context) for parameter in command.params))
+        records = filter(None, (parameter.get_help_record(context) for parameter in command.params))
         rows = [(f"`{flags.replace('|', ' or ')}`", one_line(text)) for flags, text in records]
         if rows:
             options = table(("Argument or option", "Description"), rows)

@@ -475,7 +475,7 @@ def test_the_charts_processes_run(own_broker, servers, keys, tmp_path):
         assert [get(port, "/healthz")[0] for port in processes.ports.values()] == [200] * 5
         arguments = {"id": "me", "domain": "totalorder", "bootstrap_servers": servers, "start_timeout_s": 600}
         Subscriber(["orders"], control_key="k" * 32, **arguments).close()
-        end = [sys.executable, "-m", "totalorder.cli", "subscriptions", "end", "me", "-b", servers, "--wait-s=300"]
+        end = [sys.executable, "-m", "totalorder.cli", "subscriptions", "end", "me", "-b", servers, "--timeout=300"]
         assert "--control-key-file" in subprocess.run(end, capture_output=True, text=True, check=False).stderr
         subprocess.run([*end, f"--control-key-file={tmp_path}/control-keys"], check=True)
         port = processes.ports["sequencer"]

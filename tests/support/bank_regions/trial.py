@@ -24,7 +24,12 @@ from totalorder.kafka.kafka_python import clients as kafka
 
 TOPICS = ("deposits", "transfers")
 BOUND_S = 180
-_SLOW_JOB_FLAGS = ("--trigger-ms=5000", "--look-ms=50", "--idle-look-ms=100", "--heartbeat-ms=200")
+_SLOW_JOB_FLAGS = (
+    "--trigger-ms=5000",
+    "--sample-interval-ms=50",
+    "--idle-sample-interval-ms=100",
+    "--heartbeat-ms=200",
+)
 """With the manual's settings, three jobs leave so little of two cores that a new region's bank never catches up."""
 _SITE_TIMEOUT_S = 8
 _SITE_TIMEOUT = f"--timeout={_SITE_TIMEOUT_S}"

@@ -14,6 +14,8 @@ import psutil
 from harness.spark_shared import QUICK_JAVA
 from waiting import is_alive, wait_until
 
+from totalorder.cli.jobs.options import FLAG_OF
+
 START_BOUND_S = 200.0
 
 
@@ -30,7 +32,7 @@ class SequencerProcess:
         flags = [
             text
             for key, value in {**self.spark, **settings}.items()
-            for text in (f"--{key.replace('_', '-')}", str(value))
+            for text in (FLAG_OF.get(key, f"--{key.replace('_', '-')}"), str(value))
         ]
         self._process = subprocess.Popen(
             [*self.command, *self.log_flags, *flags],

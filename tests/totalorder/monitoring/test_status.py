@@ -538,6 +538,6 @@ def test_ending_needs_the_job(job, capsys):
     subscribe(job, "billing").close()
     job.die()
     code, _, err = command(
-        capsys, "subscriptions", "end", "billing", "-d", job.domain, "-b", job.servers, "--wait-s=0.2"
+        capsys, "subscriptions", "end", "billing", "-d", job.domain, "-b", job.servers, "--timeout=0.2"
     )
     assert (code, "No response from the sequencer" in err) == (1, True)

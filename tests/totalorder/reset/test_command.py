@@ -32,7 +32,6 @@ def reset(capsys):
         ("", "either --to or one --skip"),
         ("--to now --skip a:0:1", "either --to or one --skip"),
         ("--skip a:0:1 --skip a:0:2", "either --to or one --skip"),
-        ("--to now --where x>1", "--where needs --skip"),
         ("--to now --database x --position-topic y", "both given"),
         ("--to now --position-servers x:1", "needs --position-topic"),
         ("--skip 17", "not TOPIC:PARTITION:OFFSET"),

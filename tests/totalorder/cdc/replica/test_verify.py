@@ -110,7 +110,7 @@ def test_rows_without_a_key_are_counted(both):
 def test_a_stopped_replica_is_unknown_until_it_continues(both, change):
     both.create(ITEMS)
     lsn = both.source(change)
-    assert both.verify("--wait", "0") == 2
+    assert both.verify("--timeout", "0") == 2
     assert "Check that `cdc apply` runs" in both.text
     assert "unknown: public.t (id=1)" in both.text
     both.apply(change.replace("TRUNCATE", "DELETE FROM"), lsn)
@@ -126,10 +126,10 @@ def test_a_slow_replica_is_equal_with_a_longer_wait(both, monkeypatch):
     both.create(ITEMS)
     lsn, rounds = both.source(change := "UPDATE t SET n = 1"), count()
     before_each_round(monkeypatch, catch_up)
-    assert both.verify("--wait", "0") == 2
+    assert both.verify("--timeout", "0") == 2
     assert "raise --timeout" in both.text
     rounds = count()
-    assert both.verify("--wait", "60") == 0
+    assert both.verify("--timeout", "60") == 0
 
 
 @pytest.mark.parametrize("schema", [ITEMS, KEYLESS + "ALTER TABLE t REPLICA IDENTITY FULL"], ids=["key", "keyless"])
@@ -153,14 +153,14 @@ def test_a_change_that_is_undone_between_two_reads_is_no_difference(both, monkey
     both.create(ITEMS)
     flicker()
     before_each_round(monkeypatch, flicker)
-    assert both.verify("--wait", "0") == 2
+    assert both.verify("--timeout", "0") == 2
 
 
 def test_rows_that_a_stopped_replica_never_had_do_not_pass_when_they_are_deleted(both, monkeypatch):
     both.create(ITEMS)
     both.source("INSERT INTO t VALUES (3)")
     before_each_round(monkeypatch, lambda: both.source("UPDATE t SET id = id + 1 WHERE id > 2"))
-    assert both.verify("--wait", "0") == 2
+    assert both.verify("--timeout", "0") == 2
 
 
 @only_postgres
@@ -178,7 +178,7 @@ def test_rows_that_a_stopped_replica_never_had_do_not_pass_when_they_are_deleted
 def test_the_advice_for_an_unknown_lag_gives_a_verdict(both, obstacle, advice):
     both.create(ITEMS, ITEMS + "UPDATE t SET n = 1")
     obstacle(both)
-    assert both.verify("--wait", "0") == 2
+    assert both.verify("--timeout", "0") == 2
     assert advice[0] in both.text
     assert both.verify(*advice) == 1
     both.replica("UPDATE t SET n = 0")

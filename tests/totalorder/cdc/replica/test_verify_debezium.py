@@ -37,7 +37,7 @@ def test_replicas_are_equal_until_a_row_is_damaged(broker, unique_name, tmp_path
 
         def verify(url):
             with pytest.raises(SystemExit) as end:
-                main(["cdc", "verify", "--source", postgres.url(SOURCE), "--to", url, "--wait", "200"])
+                main(["cdc", "verify", "--source", postgres.url(SOURCE), "--to", url, "--timeout", "200"])
             return end.value.code, capsys.readouterr().out.splitlines()[:-1]
 
         def check_both():
