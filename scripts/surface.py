@@ -48,8 +48,6 @@ NAMES = (
     "totalorder.entry:main",
     "totalorder.spark:register",
     # Classes that no package exports, but whose instances the public API returns.
-    "totalorder.sites.subscriber:FederationSubscriber",
-    "totalorder.sites.reader:FederationReader",
     "totalorder.sites.consumer:FederationMetrics",
     "totalorder.sites.session.stream:SiteWait",
     "totalorder.sites.events:SiteBatch",

@@ -4,12 +4,11 @@ from dataclasses import replace
 from unittest import mock
 
 import totalorder as to
+from federations.linked import LinkedReader, LinkedSubscriber
 from federations.network import Network, SimLinks
 from totalorder.sites.admin import FederationAdmin
 from totalorder.sites.core.saved import Process, Saved, encode_saved, key_of, key_prefix
-from totalorder.sites.reader import FederationReader
 from totalorder.sites.session import subscription
-from totalorder.sites.subscriber import FederationSubscriber
 
 
 class Service:
@@ -79,12 +78,12 @@ class Operated(Network):
         links = SimLinks(self, live=live)
         settings = {"federation": federation or self.members, "outage_timeout_s": 5, "live": live} | settings
         if name is None:
-            consumer = FederationReader(topics, links=links, **settings)
+            consumer = LinkedReader(topics, links=links, **settings)
         else:
             ownership = subscription.FixedOwnership if fixed else subscription.MovingOwnership
             settings |= {"id": name, "nonce": f"{self.next_moment():x}", "receipts": False}
             with mock.patch.object(subscription, "MovingOwnership", ownership):
-                consumer = FederationSubscriber(topics, links=links, **settings)
+                consumer = LinkedSubscriber(topics, links=links, **settings)
         self.services.append(Service(consumer, links))
         return self.services[-1]
 

@@ -18,6 +18,7 @@ if __name__ == "__main__":
     sys.path[0] = str(Path(__file__).parents[1])
 
 from federations import checker
+from federations.linked import LinkedSubscriber
 from federations.network import Killed, Network, SimLinks
 from totalorder.errors import (
     BrokerUnavailable,
@@ -29,7 +30,6 @@ from totalorder.errors import (
 )
 from totalorder.sites.admin import FederationAdmin
 from totalorder.sites.core.saved import key_prefix
-from totalorder.sites.subscriber import FederationSubscriber
 from totalorder.subscriber.event import Lost
 
 YEAR_MS = 31_536_000_000
@@ -131,7 +131,7 @@ class Application:
         common["nonce"] = f"{self.rng.getrandbits(40):x}"
         self._started[common["nonce"]] = started
         process.subscriber = self._request(
-            topics, lambda names: FederationSubscriber(names, **common, **timeouts, **self.settings)
+            topics, lambda names: LinkedSubscriber(names, **common, **timeouts, **self.settings)
         )
         process.generation = process.subscriber._source.subscription.ownership.process
         self.run.seen["overlap"] += len(self.processes) > 1

@@ -6,6 +6,7 @@ from contextlib import closing, nullcontext
 from itertools import combinations
 
 import pytest
+from federations.linked import LinkedSubscriber
 from federations.network import SimLinks
 from federations.operated import Operated
 
@@ -14,7 +15,6 @@ from totalorder.cli.admin import sites as commands
 from totalorder.cli.app import main
 from totalorder.sites.core.membership import Member, Membership, Seal, encode_entry
 from totalorder.sites.core.seals import is_majority
-from totalorder.sites.subscriber import FederationSubscriber
 
 
 @pytest.fixture
@@ -339,7 +339,7 @@ def test_a_stopped_subscriber_continues_from_a_copy_as_its_error_advises(three, 
         with closing(sqlite3.connect(tmp_path / f"{name}.db")) as database:
             database.execute("CREATE TABLE IF NOT EXISTS log (event)")
         common = {"federation": three.members, "live": True, "outage_timeout_s": 5}
-        return links, FederationSubscriber(["a"], id=name, links=links, positions=store, **common, **settings)
+        return links, LinkedSubscriber(["a"], id=name, links=links, positions=store, **common, **settings)
 
     def apply(name, subscriber, seconds):
         with closing(sqlite3.connect(tmp_path / f"{name}.db")) as database:
@@ -436,7 +436,7 @@ def test_a_site_does_not_leave_while_it_gets_events_or_an_id_needs_it(three):
 
     three.admin().leave("ap", force=True)
     three.destroy(three.ap)
-    short = FederationSubscriber(["a"], id="s", federation=three.members, links=SimLinks(three), outage_timeout_s=2)
+    short = LinkedSubscriber(["a"], id="s", federation=three.members, links=SimLinks(three), outage_timeout_s=2)
     with pytest.raises(to.EventsLost, match="site 'ap' was sealed"):
         list(iter(lambda: short.poll(20), None))
 

@@ -12,8 +12,6 @@ import totalorder as to
 from totalorder.cli.app import build_app
 from totalorder.export.settings import ExportSettings, load_export_settings
 from totalorder.relay import RelayReader
-from totalorder.sites.reader import FederationReader
-from totalorder.sites.subscriber import FederationSubscriber
 from totalorder.subscriber import option_table as table
 from totalorder.subscriber.option_table import COMBINATIONS, OPTIONS, VALUES, Kind
 from totalorder.subscriber.refusals import refused_combination
@@ -94,8 +92,8 @@ CONSTRUCTORS = {
     Kind.SERVICE: partial(to.Service, "x", models=[], database="sqlite:///unused.db", domain="d"),
     Kind.SUBSCRIBER: partial(to.Subscriber, ["a"], id="x", domain="d"),
     Kind.READER: partial(to.Reader, ["a"], domain="d"),
-    Kind.FEDERATION_SUBSCRIBER: partial(FederationSubscriber, ["a"], id="x", **SITES),
-    Kind.FEDERATION_READER: partial(FederationReader, ["a"], **SITES),
+    Kind.FEDERATION_SUBSCRIBER: partial(to.Subscriber, ["a"], id="x", **SITES),
+    Kind.FEDERATION_READER: partial(to.Reader, ["a"], **SITES),
     Kind.TRANSACTIONS: partial(to.cdc.Transactions, {"shop": ["public.a"]}, id="x", domain="d"),
 }
 EXAMPLES = {

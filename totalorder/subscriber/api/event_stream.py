@@ -1,6 +1,5 @@
 """What Subscriber and Reader share: the polling loop, callbacks, iteration and the context manager."""
 
-import inspect
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from functools import partial
@@ -33,18 +32,6 @@ class EventStream(ABC, Generic[Handed]):
     _closed_error: type[Error] = Error
     _source: StreamSource
     _closed = False
-
-    def __new__(cls, *arguments: Any, **settings: Any) -> Self:
-        # In a subclass, this method would hide the signature of `__init__` from `inspect`.
-        kind = cls if settings.get("federation") is None else cls._federation_class()
-        if kind is not cls:
-            inspect.signature(cls).bind(*arguments, **settings)  # the constructor of `kind` accepts more arguments
-        return super().__new__(kind)
-
-    @classmethod
-    def _federation_class(cls) -> type[Any]:
-        """Return the class to instantiate for `federation=`. Applications test for it."""
-        return cls
 
     def _open(self, options: Options) -> None:
         self._guard = CallGuard(self._kind, restart_hint=self._restart_hint)

@@ -123,10 +123,6 @@ class Reader(EventStream[Handed]):
     ) -> None:
         self._open(Options.of(locals()))
 
-    @classmethod
-    def _federation_class(cls) -> type[Any]:
-        return FederationReader if cls is Reader else cls
-
     def _new_source(self, options: Options) -> ReadingSource:
         if options.federation is None:
             return DomainReadingSource(options)
@@ -190,17 +186,3 @@ class Reader(EventStream[Handed]):
     def stop(self) -> None:
         """End iteration after the current event. Safe to call from a signal handler or another thread."""
         self._source.is_stopped = True
-
-
-class FederationReader(Reader[Any]):
-    """The class of `Reader(topics, federation=...)`. It adds nothing to Reader."""
-
-    def __init__(
-        self,
-        topics: Iterable[str] | None = None,
-        *,
-        start: Any = "earliest",
-        until: Any = None,
-        **settings: Any,
-    ) -> None:
-        self._open(Options.of(locals()))

@@ -256,10 +256,6 @@ class Subscriber(Hostable[Handed]):
     ) -> None:
         self._open(Options.of(locals()))
 
-    @classmethod
-    def _federation_class(cls) -> type[Any]:
-        return FederationSubscriber if cls is Subscriber else cls
-
     def _open(self, options: Options) -> None:
         if isinstance(options.topics, Iterator):  # a standby may need them more than once
             options = replace(options, topics=list(options.topics))
@@ -656,22 +652,3 @@ class Subscriber(Hostable[Handed]):
 
 def _while_concurrent(call: str, remedy: str) -> SettingsError:
     return SettingsError(f"{call} is not allowed while run() handles events concurrently", remedy=remedy)
-
-
-class FederationSubscriber(Subscriber[Any]):
-    """The class of `Subscriber(topics, id=..., federation=...)`. It adds nothing to Subscriber."""
-
-    def __init__(
-        self,
-        topics: Iterable[str] | None = None,
-        *,
-        id: str,  # noqa: A002
-        start: Any = "saved",
-        home: str | None = None,
-        save_interval_s: float = 0.0,
-        positions: PositionStore | None = None,
-        receipts: bool = True,
-        nonce: str | None = None,
-        **settings: Any,
-    ) -> None:
-        self._open(Options.of(locals()))

@@ -18,8 +18,6 @@ import totalorder as to
 from totalorder.kafka.transport import Partition
 from totalorder.sites import consumer
 from totalorder.sites.admin import FederationAdmin
-from totalorder.sites.reader import FederationReader
-from totalorder.sites.subscriber import FederationSubscriber
 from totalorder.subscriber import Metrics
 from totalorder.subscriber.api.dead_letter import ParkedEvent
 from totalorder.subscriber.positions.continuity import Continuity
@@ -270,15 +268,6 @@ def test_metrics_count_deliveries_and_reach_prometheus(system, kind):
     labels = {"domain": system.name, "id": "x" if kind == "reader" else "s"}
     assert registry.get_sample_value("totalorder_subscriber_delivered_total", labels) == 3
     assert registry.get_sample_value("totalorder_subscriber_active", labels) == 0
-
-
-@pytest.mark.parametrize("system", ["federation"], indirect=True)
-def test_a_federation_returns_its_own_subclasses_but_keeps_an_applications(system):
-    class Own(to.Reader):
-        pass
-
-    with system.subscriber() as subscriber, system.reader() as reader, system.reader(kind=Own) as own:
-        assert (type(subscriber), type(reader), type(own)) == (FederationSubscriber, FederationReader, Own)
 
 
 @pytest.mark.parametrize(("kind", "foreign"), [(to.Reader, {"id": "x"}), (to.Subscriber, {"id": "x", "until": "now"})])
