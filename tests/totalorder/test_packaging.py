@@ -42,7 +42,7 @@ def test_version_is_stated_once_in_effect() -> None:
     assert totalorder.__version__ == PROJECT["project"]["version"] == importlib.metadata.version("totalorder")
 
 
-@pytest.mark.parametrize("extra", ["jobs", "spark", "cdc", "fast", "demo", "bench"])
+@pytest.mark.parametrize("extra", ["jobs", "spark", "cdc", "demo", "bench"])
 def test_an_extra_that_has_installed_confluent_kafka_still_does(extra: str) -> None:
     assert "confluent-kafka" in needed_by(f"totalorder[{extra}]")
 

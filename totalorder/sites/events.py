@@ -232,7 +232,7 @@ class _LazyEvents(Sequence[Event]):
         return self._events[at]
 
     def __reduce__(self) -> tuple[object, ...]:
-        return list, (self._events,)  # the stored form of a SiteBatch
+        return list, (self._events,)  # a pickle holds only the events
 
 
 T = TypeVar("T", bound=SiteItem)

@@ -329,9 +329,6 @@ def _column(name: str, *, is_numeric: bool = False) -> Any:
 class RowBatch(EventBatch[Handed]):
     """An EventBatch of events that already exist as objects. It is the base of the live, relay and site batches."""
 
-    origin: Position | None = None
-    _deserializer: Callable[[Event], object] | None = None  # a SiteBatch that an earlier release pickled has neither
-
     def __init__(
         self,
         lost: tuple[Lost, ...],

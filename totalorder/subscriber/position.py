@@ -87,7 +87,7 @@ class Position:
         return bookmark_of(str(self), stamped_witness(self))
 
     def __getstate__(self) -> list[object]:
-        witness = stamped_witness(self)  # earlier releases ignore a fourth item
+        witness = stamped_witness(self)
         return [self.domain, self.log, self.g, *([str(witness)] if witness else [])]
 
     def __setstate__(self, state: list[Any]) -> None:

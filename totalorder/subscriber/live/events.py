@@ -133,7 +133,7 @@ class TypedLiveEvent(LiveEvent, TypedEvent[P]):  # type: ignore[misc]
 class LateLost(Lost):
     """A loss notice that comes after live events which follow it in the order."""
 
-    place: PositionParts  # pickles have this name
+    place: PositionParts
 
     @property
     def position(self) -> LivePosition:  # type: ignore[override]
@@ -214,7 +214,7 @@ class LazyEvents(Sequence[Event]):
         return next(iter(LazyEvents(found))) if isinstance(wanted, int) else LazyEvents(found)
 
     def __reduce__(self) -> tuple[object, ...]:
-        return list, (list(self),)  # the stored form of a LiveBatch
+        return list, (list(self),)  # a pickle holds only the events
 
 
 class LiveBatch(RowBatch[Handed]):

@@ -43,9 +43,6 @@ class PositionParts(NamedTuple):
         return LivePosition(origin.at(self.g), self.kind, self.key, record, window)
 
 
-Place = PositionParts
-PositionParts.__qualname__ = "Place"  # pickled live events name this module and this class, in every release
-
 Located = tuple[str, int, int]
 """A record's topic id, partition and offset."""
 FlatParts = tuple[Any, ...]

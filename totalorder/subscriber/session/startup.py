@@ -55,10 +55,7 @@ _MAX_FOREIGN = 1_000
 """A partition that starts with this many records of other keys is read only once a stamp points to it."""
 _MAX_WAITING = 20_000
 """A stamps partition is paused when this many of its stamps wait for their events."""
-_RECEIPTS_REMEDY = (
-    "Check that `totalorder sequence` is running. An older release has no receipts topic: upgrade the job, or set "
-    "receipts=False (--no-receipts)"
-)
+_RECEIPTS_REMEDY = "Check that `totalorder sequence` is running, or set receipts=False (--no-receipts)"
 
 
 class StartupState(NamedTuple):
