@@ -8,10 +8,10 @@ from pathlib import Path
 import pyarrow as pa
 from builders.audit_tables import TableRow, World
 from deltalake import write_deltalake
+from sim.embedded_auditor import EmbeddedAuditor
 
 from totalorder.sinks.audit.auditor import Auditor
 from totalorder.sinks.audit.commits import PLACED_BY
-from totalorder.sinks.audit.embedded import EmbeddedAuditor
 from totalorder.sinks.audit.evidence import Evidence
 from totalorder.sinks.audit.window import Window
 from totalorder.sinks.decode import SCHEMAS

@@ -9,11 +9,11 @@ from typing import Any
 
 import pyarrow as pa
 from sim.checker import Checker
+from sim.embedded_auditor import EmbeddedAuditor
 from sim.simulation import Simulation
 
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.sinks.audit.auditor import Auditor, Result, choose
-from totalorder.sinks.audit.embedded import EmbeddedAuditor
 
 _ALL_ROWS = 10**6
 

@@ -25,7 +25,7 @@ class EmbeddedAuditor(AuditRunner):
         self,
         tables: Mapping[str, pa.Table | pa.RecordBatchReader],
         *,
-        sql: Iterable[str] | None = None,  # noqa: ARG002
+        sql: Iterable[str] | None = None,
         window: Window = WHOLE,
         threads: int | None = None,
     ) -> None:
