@@ -27,24 +27,14 @@ FAULTS = {
 
 
 @contextmanager
-def faulty_relay(fault, *, knows_parts=True):
-    """Yield the server's URL and the list of the starts that clients have requested.
-
-    Like a relay of an earlier release, the server knows neither `live` nor live positions.
-    """
+def faulty_relay(fault):
+    """Yield the server's URL and the list of the starts that clients have requested."""
     starts = []
 
     async def handle(request):
         ws = web.WebSocketResponse()
         await ws.prepare(request)
         read = await ws.receive_json()
-        unknown = [name for name in read if name == "live" or (name == "parts" and not knows_parts)]
-        if unknown or "~" in read["start"]:
-            message = f"Invalid request: Object contains unknown field `{unknown[0]}`" if unknown else "Invalid start"
-            await ws.send_json(
-                {"type": "error", "code": "bad_request", "message": message, "remedy": "", "retry": False}
-            )
-            return ws
         starts.append(read["start"])
         start, frames = starts[-1], [frame(1, 3, 2, 3)]
         if len(starts) == 1:

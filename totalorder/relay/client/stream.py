@@ -51,7 +51,6 @@ _ERRORS: dict[str, type[Error]] = {
     "contradiction": Contradiction,
 }
 _ADVISED_START = re.compile(r"\(--start (\S+)\)")
-_UNKNOWN_FIELD = re.compile(r"unknown field `(parts|live)`")
 
 
 class WrongOrder(SettingsError):
@@ -86,10 +85,6 @@ class Connector:
 
 class _Retry(Exception):
     """This connection is over, and another may work."""
-
-
-class _FieldUnknown(Exception):
-    """The relay is of an earlier release, which refuses the request field that is the argument."""
 
 
 def explain_response(status: int, headers: Mapping[str, str] | None) -> tuple[str, str]:
@@ -135,24 +130,19 @@ async def follow(
     timeout_s = min(_FIRST_CONNECTION_S, connector.outage_timeout_s)
     failures, failing_since = 0, time.monotonic()
     refusal: Error | None = None
-    unknown: set[str] = set()  # the request fields that the current relay has refused
     async with aiohttp.ClientSession(cookie_jar=aiohttp.DummyCookieJar()) as http:
         while True:
-            request = ReadRequest(None if topics is None else list(topics), where, start, await connector.token())
-            request.parts, request.live = "parts" not in unknown, live and "live" not in unknown
-            if "witness" in unknown:
-                request.start = without_witness(start)
+            token = await connector.token()
+            request = ReadRequest(None if topics is None else list(topics), where, start, token, parts=True, live=live)
             remedy = "Check the addresses, and that `totalorder relay` is running"
-            # A relay that cannot send parts may need longer for a frame, so each failed round doubles the timeout.
-            served, timeout_factor = -1, 2 ** min(failures // len(relays), 3)
+            # A slow link may need longer for a part of a frame, so each failed round doubles the timeout.
+            timeout_factor = 2 ** min(failures // len(relays), 3)
+            served = -1
             try:
                 async with aclosing(_connection(http, connector, relays[0], request, timeout_factor)) as updates:
                     async for update in updates:
                         start, timeout_s, served = update.position.bookmark, connector.outage_timeout_s, served + 1
                         yield update
-            except _FieldUnknown as error:
-                unknown.update(error.args)
-                continue
             except aiohttp.WSServerHandshakeError as error:
                 problem, remedy = explain_response(error.status, error.headers)
             except (_Retry, WireError, aiohttp.ClientError, OSError) as error:
@@ -173,7 +163,6 @@ async def follow(
                         remedy=remedy,
                     )
             relays.append(relays.pop(0))
-            unknown.clear()
             await asyncio.sleep(random.uniform(0.5, 1) * min(2.0, 0.05 * 2 ** min(failures // len(relays), 6)))
 
 
@@ -212,16 +201,7 @@ async def _connection(
 
 async def _receive_start(ws: aiohttp.ClientWebSocketResponse, request: ReadRequest) -> StartFrame:
     plain = without_witness(request.start)
-    try:
-        start = await _receive(ws, _START_S)
-    except SettingsError as error:
-        if (unknown := _UNKNOWN_FIELD.search(error.what)) is not None and getattr(request, unknown[1]):
-            raise _FieldUnknown(unknown[1]) from None
-        if request.start != plain and error.what.startswith("Invalid start"):
-            raise _FieldUnknown("witness") from None
-        if "~" in request.start and error.what.startswith("Invalid start"):
-            raise _Retry("its release does not know live positions and must be upgraded") from None
-        raise
+    start = await _receive(ws, _START_S)
     if not isinstance(start, StartFrame) or (
         "/" in plain and plain != without_witness(start.resolved_from or start.position)
     ):

@@ -251,7 +251,6 @@ class Stream {
     const isShared = frame.events[frame.next]?.position === event.position;
     this.#delivered = isShared ? `${this.#order}/${event.g - 1}` : event.position;
     this.#deliveredWitness = frame.witness;
-    if (this.#options.live && !event.lost) for (const name of ["g", "n"]) delete event[name]; // from an earlier release
     if (frame.next === frame.events.length) {
       this.#frames.shift();
       this.#bufferedChars -= frame.json.length;
@@ -288,7 +287,7 @@ class Stream {
     let restarts = 0;
     while (!this.#closed) {
       this.#report({ state: "connecting", relay: relays[0], lagS: 0 });
-      // A relay that cannot send parts may need longer for a frame, so each failed round doubles the timeout.
+      // A slow link may need longer for a part of a frame, so each failed round doubles the timeout.
       const outcome = await this.#attempt(relays[0], 2 ** Math.min(Math.floor(failures / relays.length), 3));
       if (outcome.unopened && failures + 1 >= relays.length && !this.#closed && (await this.#servesHttp(relays[0]))) {
         outcome.reason = "the relay is reachable by HTTP only; a proxy may not upgrade WebSockets";
@@ -325,14 +324,7 @@ class Stream {
       // The token usually comes over the same network that has just failed.
       return { reason: `the token function failed: ${error?.message ?? error}` };
     }
-    const fields = this.#options.live ? { parts: true, live: true } : { parts: true };
-    fields.witness = true;
-    while (!this.#closed) {
-      const outcome = await this.#connect(relay, token, timeoutFactor, fields);
-      if (!outcome.unknownField) return outcome;
-      delete fields[outcome.unknownField]; // The relay is of an earlier release.
-    }
-    return {};
+    return this.#closed ? {} : this.#connect(relay, token, timeoutFactor);
   }
 
   /** Returns whether a relay responds to plain HTTP. A browser does not reveal why a WebSocket failed to open. */
@@ -350,12 +342,12 @@ class Stream {
   }
 
   /** Reads from one relay, and resolves with the reason when the connection is over. */
-  #connect(relay, token, timeoutFactor, { witness, ...fields }) {
+  #connect(relay, token, timeoutFactor) {
     return new Promise((resolve) => {
       const { topics, where, WebSocket } = this.#options;
-      const bookmark = this.#received ? bookmarkOf(this.#received, this.#receivedWitness) : (this.#options.start ?? "now");
-      const plain = String(bookmark).replace(WITNESS, "");
-      const start = witness ? bookmark : plain;
+      const start = this.#received ? bookmarkOf(this.#received, this.#receivedWitness) : (this.#options.start ?? "now");
+      const plain = String(start).replace(WITNESS, "");
+      const fields = this.#options.live ? { parts: true, live: true } : { parts: true };
       const socket = new WebSocket(endpoint(relay));
       let timer, heartbeatMs, connectedAt;
       let silenceMs = START_MS;
@@ -378,12 +370,6 @@ class Stream {
       const receive = (json) => {
         const frame = JSON.parse(json);
         if (frame.type === "error") {
-          const unknownField = Object.keys(fields).find((name) => frame.message.includes(`unknown field \`${name}\``));
-          if (unknownField) return end({ unknownField });
-          if (start !== plain && frame.message.startsWith("Invalid start")) return end({ unknownField: "witness" });
-          if (this.#received?.includes("~") && frame.message.startsWith("Invalid start")) {
-            return end({ reason: "its release does not know live positions and must be upgraded" });
-          }
           const refusal = frame.retry ? null : new RelayError(frame.code, frame.message, frame.remedy);
           return end({ reason: frame.message, refusal });
         }
@@ -393,7 +379,7 @@ class Stream {
             return end({ reason: "the first frame does not confirm the requested start" });
           }
           [this.#order, this.#received] = [match[1], frame.position];
-          this.#receivedWitness = WITNESS.exec(bookmark)?.[1];
+          this.#receivedWitness = WITNESS.exec(start)?.[1];
           if (this.#delivered === null) [this.#delivered, this.#deliveredWitness] = [frame.position, this.#receivedWitness];
           [heartbeatMs, connectedAt] = [frame.heartbeat_s * 1000, performance.now()];
           silenceMs = (heartbeatMs * SILENT_HEARTBEATS + 1_000) * timeoutFactor;

@@ -50,23 +50,16 @@ def test_a_stream_leaves_relays_that_stop_freeze_or_lag(order, start_relay, node
         assert [order.add("orders"), works.url] == output()
 
 
-def test_a_live_stream_resumes_at_live_plain_and_earlier_relays(order, start_relay, node):
+def test_a_live_stream_resumes_at_live_and_plain_relays(order, start_relay, node):
     first, second, plain = start_relay(live=True), start_relay(live=True), start_relay()
     script = """
-    const stream = read(input.slice(1), { topics: ["orders"], start: "shop/log1/0", live: true, shuffle: false });
+    const stream = read(input, { topics: ["orders"], start: "shop/log1/0", live: true, shuffle: false });
     for await (const event of stream) {
       say([event.value, "g" in event, event.position === stream.position, stream.status.relay]);
       if (event.value === 4) break;
     }
-    const earlier = read(input[0], { topics: ["orders"], start: "shop/log1/0", live: true });
-    const { value } = await earlier.next();
-    say([value.position, "g" in value]);
-    earlier.close();
     """
-    with (
-        faulty_relay("gap", knows_parts=False) as (old, _),
-        node(script, [old, first.url, old, second.url, plain.url]) as (output, _),
-    ):
+    with node(script, [first.url, second.url, plain.url]) as (output, _):
         order.publish("orders", 1, 2)
         assert [output(), output()] == [[value, False, True, first.url] for value in (1, 2)]
         first.stop()
@@ -76,7 +69,6 @@ def test_a_live_stream_resumes_at_live_plain_and_earlier_relays(order, start_rel
         order.publish("orders", 4)
         order.stamp()
         assert output() == [4, False, True, plain.url]
-        assert output() == ["shop/log1/1", False]
 
 
 def test_a_faulty_frame_is_never_delivered(node):
@@ -174,13 +166,3 @@ def test_an_event_has_its_stored_text_and_large_integers_can_be_exact(order, sta
             else:
                 assert first["user"] == third == big(1844674407370955161)
                 assert first["1"][0] == big(-9007199254740993)
-
-
-def test_the_client_works_with_a_relay_that_does_not_know_parts(node):
-    script = """
-    const stream = read(input, { topics: ["orders"], start: "shop/log1/0" });
-    say(await take(stream, 3));
-    stream.close();
-    """
-    with faulty_relay("gap", knows_parts=False) as (url, _), node(script, url) as (output, _):
-        assert output() == [1, 2, 3]

@@ -6,7 +6,6 @@ import socket
 import subprocess
 import sys
 import threading
-from dataclasses import replace
 
 import pytest
 from relay_server.faulty import FAULTS, faulty_relay
@@ -19,7 +18,6 @@ from totalorder.relay import AsyncRelayReader, RelayReader, RelayUnavailable
 from totalorder.relay.client import stream
 from totalorder.relay.server import trees
 from totalorder.subscriber import Event, EventBatch, Lost, payloads
-from totalorder.subscriber.live_position import Window
 
 
 def test_importing_the_package_loads_no_network_library():
@@ -118,24 +116,6 @@ def test_a_faulty_frame_is_never_delivered(fault):
         assert [event.g for event in take(reader, 3)] == [1, 2, 3]
     assert starts == ["shop/log1/0", "shop/log1/1", "shop/log1/1"][: len(starts)]
     assert len(starts) > 1
-
-
-def test_a_reader_works_with_a_relay_that_does_not_know_parts():
-    with (
-        faulty_relay("gap", knows_parts=False) as (url, _),
-        RelayReader(["orders"], relays=url, start=ORIGIN) as reader,
-    ):
-        assert [event.g for event in take(reader, 3)] == [1, 2, 3]
-
-
-def test_a_live_reader_works_with_a_relay_that_does_not_know_live():
-    with faulty_relay("gap", knows_parts=False) as (url, _):
-        with RelayReader(["orders"], relays=url, start=ORIGIN, live=True) as reader:
-            events = take(reader, 3)
-        assert [(event.is_stamped, event.position.confirmed.g) for event in events] == [(False, g) for g in (1, 2, 3)]
-        unstamped = replace(events[0].position, kind="e", key=(1, 0, 0, 0, 0), window=Window(1, 1, 0, 0))
-        with pytest.raises(RelayUnavailable, match="does not know live positions"):
-            RelayReader(["orders"], relays=url, start=unstamped, live=True, outage_timeout_s=0.1)
 
 
 def test_an_interrupted_poll_leaves_the_reader_usable(order, start_relay, monkeypatch):
