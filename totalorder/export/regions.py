@@ -11,10 +11,9 @@ from totalorder.export.settings import ExportSettings
 from totalorder.export.state import TopicState
 from totalorder.kafka.transport import NeedsRepair
 from totalorder.sequencer.wire.names import DomainTopics
+from totalorder.sites.core.merge import LeftTheOrder
 from totalorder.sites.federation import Federation
 from totalorder.subscriber.event import Lost
-
-_LEFT_THE_ORDER = ("Delivered beyond a seal", "Event arrived after its turn")
 
 
 def verify_peers(settings: ExportSettings) -> Iterator[tuple[Peer, copies.Agreement]]:
@@ -78,8 +77,6 @@ def remedies_of_regions(settings: ExportSettings) -> Iterator[None]:
             f"topic, and let the others catch up from it. {error.remedy}"
         )
         raise EventsLost(error.what, remedy=remedy, gone=error.gone) from None
-    except Contradiction as error:
-        if settings.federation is None or not error.what.startswith(_LEFT_THE_ORDER):
-            raise
+    except LeftTheOrder as error:
         remedy = f"{settings.to} now differs from the other regions' topics, and so may the database. {copies.REBUILD}"
         raise Contradiction(error.what, remedy=remedy) from None

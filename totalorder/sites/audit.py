@@ -16,7 +16,7 @@ from totalorder.kafka.transport import Partition
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sinks.audit.auditor import Audit, Auditor, Result, parse_audit
 from totalorder.sinks.audit.query.engine import Row
-from totalorder.sites.core.membership import Membership
+from totalorder.sites.core.membership import Membership, RanksDiffer
 from totalorder.sites.core.saved import KEY_PREFIX, decode_saved
 from totalorder.sites.coverage import (
     COMMON_ORDER,
@@ -232,9 +232,10 @@ def read_kafka(federation: Federation) -> KafkaFacts:
                 membership.add(client.membership()[1])
                 stamps_offsets[site.name] = _stamps_offsets(client)
                 ids |= _receiving_ids(client, federation.name)
-        except (BrokerUnavailable, SettingsError) as error:
-            if error.what.startswith("Ranks differ"):
-                raise
+        except RanksDiffer:
+            raise
+        except (BrokerUnavailable, SettingsError):
+            continue
     absences = {site: membership.absences(site) for site in membership.members}
     return KafkaFacts(absences=absences or None, stamps_offsets=stamps_offsets, ids=frozenset(ids))
 

@@ -28,6 +28,10 @@ BOTH_SIDES = "docs/operations/seals.md#sealed-from-both-sides"
 _MAX_BYTES = 4_096
 
 
+class RanksDiffer(SettingsError):
+    """The federation file gives a site another rank than the one with which it joined."""
+
+
 class Member(NamedTuple):
     """A site of the federation. `log` is Kafka's id of its stamps topic, which changes if the domain is recreated."""
 
@@ -155,7 +159,7 @@ class Membership:
 
     def _add_member(self, member: Member) -> None:
         if self._ranks.get(member.site, member.rank) != member.rank:
-            raise SettingsError(
+            raise RanksDiffer(
                 f"Ranks differ: the federation file gives site {member.site!r} rank {self._ranks[member.site]}, but it "
                 f"joined with rank {member.rank}",
                 remedy="Ranks never change. Correct this copy of the file",

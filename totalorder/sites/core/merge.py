@@ -26,6 +26,10 @@ _REBUILD = (
 )
 
 
+class LeftTheOrder(Contradiction):
+    """This consumer has delivered events in another order than the federation's."""
+
+
 class Delivery(NamedTuple):
     """An item in its place in the order. `base` is the position after an item of the same slice."""
 
@@ -118,7 +122,7 @@ class Merge:
             else:
                 lane.absences = absences
                 if len(absences) > cursor.seals and cursor.last_ms > absences[cursor.seals].sealed_ms:
-                    raise Contradiction(
+                    raise LeftTheOrder(
                         f"Delivered beyond a seal: site {lane.site!r} was sealed at {absences[cursor.seals].sealed_ms}"
                         f", but an event with slice time {cursor.last_ms} was already delivered",
                         remedy=f"Other subscribers receive that event after {lane.site!r} rejoins, so their order "
@@ -205,7 +209,7 @@ class Merge:
         item, time_ms = lane.items[0][0], lane.next_ms
         is_late = (time_ms, lane.rank) < self._key[:2] and (len(self.lanes) > 1 or self._tolerance is not None)
         if is_late and self._tolerance is None:
-            raise Contradiction(
+            raise LeftTheOrder(
                 f"Event arrived after its turn: site {lane.site!r} has one at time {time_ms}, but delivery has reached "
                 f"{self._key[0]}",
                 remedy=f"Either the rejoin of {lane.site!r} was announced too late, or the start position comes from a "

@@ -12,7 +12,7 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any, NamedTuple
 
-from totalorder.errors import BrokerUnavailable, Error, SettingsError, StateError
+from totalorder.errors import BrokerUnavailable, Error, SettingsError
 from totalorder.sequencer.wire.condition import ServiceCondition
 from totalorder.sites.core import growth
 from totalorder.sites.core.items import Item
@@ -33,6 +33,7 @@ from totalorder.subscriber.joining import current_joining
 from totalorder.subscriber.monitoring.condition import REPORT_S
 from totalorder.subscriber.monitoring.slow_saves import SlowSaves
 from totalorder.subscriber.options import Options
+from totalorder.subscriber.positions.store import PositionMissing, PositionOutdated
 
 _LOG = logging.getLogger("totalorder.subscriber")
 LEAD_MS = 2_000
@@ -280,13 +281,13 @@ class Subscription:
                 remedy=f"Pass the store, or use another id. {_START_NOW}",
             )
         if self.stored is not None and stored is None and progress.reserved and not self.stored.adopts:
-            raise StateError(
+            raise PositionMissing(
                 f"Stored position is missing: the store has no position for {who}, which may have received events",
                 remedy="Check whether the database was replaced. If the id had no store before, adopt=True resumes "
                 f"after its acknowledged position. {_START_NOW}",
             )
         if stored is not None and stored.compare(progress.position) == -1:
-            raise StateError(
+            raise PositionOutdated(
                 f"Stored position is out of date: the store has {who} at {stored}, but Kafka has {progress.position}",
                 remedy="The database may have been restored from a backup. To receive the events in between, restart "
                 "with the stored position as start=",

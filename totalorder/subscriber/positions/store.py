@@ -40,6 +40,14 @@ PLACE_CHARS, MIN_PLACE_CHARS = 2_000, 300
 """The width of the column `place` in a new table, and in that of an earlier release. Only a federation needs more."""
 
 
+class PositionMissing(StateError):
+    """The store has no position for an id that must have one."""
+
+
+class PositionOutdated(StateError):
+    """The store's position is older than one that the id has saved, as after a restore of the database."""
+
+
 class Storable(Protocol):
     """A position of any kind. The row holds its `str`, which `parse` reads."""
 
@@ -539,7 +547,7 @@ def _noted_row(execute: Execute, values: Mapping[str, object]) -> PositionRow | 
 def check_held(holder: Holder, row: PositionRow | None) -> PositionRow:
     """Return the row. Raises Fenced if another process owns it, and StateError if it is missing."""
     if row is None:
-        raise StateError(
+        raise PositionMissing(
             f"Stored position is missing: the store has no row for subscriber {holder.id!r}",
             remedy="Check whether the row was deleted, or the connection uses another database than the store",
         )

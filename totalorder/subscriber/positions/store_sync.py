@@ -26,6 +26,8 @@ from totalorder.subscriber.positions.marks import Marks
 from totalorder.subscriber.positions.other_order import check_other_orders
 from totalorder.subscriber.positions.store import (
     Holder,
+    PositionMissing,
+    PositionOutdated,
     PositionRow,
     PositionStore,
     already_done,
@@ -33,12 +35,19 @@ from totalorder.subscriber.positions.store import (
     split_note,
 )
 
-MISSING = "Stored position is missing"
 _START_NOW = 'start="now" (--start now) discards all pending events and starts with new ones'
 
 
 class RowMismatch(StateError):
     """The id's row is missing, or is older than its position in Kafka."""
+
+
+class RowMissing(RowMismatch, PositionMissing):
+    """Kafka shows that the id may have received events, but it has no row."""
+
+
+class RowOutdated(RowMismatch, PositionOutdated):
+    """The id's row is older than its position in Kafka."""
 
 
 def without_store(id: str) -> SettingsError:  # noqa: A002
@@ -246,8 +255,9 @@ class StoreSync:
             raise self._out_of_date(position, kafka)
 
     def _missing(self, kafka: Position, delivered_g: int) -> RowMismatch:
-        return RowMismatch(
-            f"{MISSING}: {self._store} has no position for subscriber {self._id!r}, which may have received events up "
+        return RowMissing(
+            f"Stored position is missing: {self._store} has no position for subscriber {self._id!r}, "
+            "which may have received events up "
             f"to g {delivered_g}",
             remedy="Check whether the database was replaced or restored from a backup. To rebuild it, restore a dump "
             f'of another replica, and use a new id with initial="stored:ITS_ID". {_START_NOW}. If the id had no store '
@@ -255,7 +265,7 @@ class StoreSync:
         )
 
     def _out_of_date(self, position: Position, kafka: Position) -> RowMismatch:
-        return RowMismatch(
+        return RowOutdated(
             f"Stored position is out of date: {self._store} has subscriber {self._id!r} at {position}, but Kafka has "
             f"{kafka}. The database may have been restored from a backup. Events in between will not be redelivered",
             remedy=f"Read the missing events with a Reader, from {position} through {kafka}, and call repair() in "

@@ -15,6 +15,7 @@ from totalorder.sequencer.wire.position import AcknowledgedProgress, GroupLink, 
 from totalorder.subscriber.group.offsets import Offsets, beyond, finished, highest, listed
 from totalorder.subscriber.options import Options
 from totalorder.subscriber.position import Position
+from totalorder.subscriber.positions.store import PositionOutdated
 from totalorder.subscriber.reading.topic_filter import TopicFilter
 from totalorder.subscriber.refusals import combination_error
 from totalorder.subscriber.session.resume.completeness import check_complete
@@ -118,7 +119,7 @@ def follow(
     reached = finished(saved)
     if link.row and is_restored(link.row, bool(advances)):
         if advances:
-            raise StateError(
+            raise PositionOutdated(
                 f"Stored position is out of date: subscriber {saved.id!r} had stored {link.row}. The database may have "
                 f"been restored from a backup, and may lack the events that consumer group {link.name!r} has committed",
                 remedy="To receive every event after the stored position, run without group_id (--group) until the "
