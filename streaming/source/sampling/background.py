@@ -5,6 +5,8 @@ from collections.abc import Callable
 from threading import Lock, Thread
 from typing import Generic, TypeVar
 
+from totalorder.backoff import backoff_s
+
 T = TypeVar("T")
 FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.05, 1.0
 
@@ -56,12 +58,13 @@ class Backoff:
     """Exponential backoff between retries."""
 
     def __init__(self) -> None:
-        self._pause_s = FIRST_PAUSE_S
+        self._tries = 0
         self.next_s = 0.0
 
     def tried(self, now_s: float) -> None:
-        self.next_s = now_s + self._pause_s
-        self._pause_s = min(LONGEST_PAUSE_S, 2 * self._pause_s)
+        self._tries += 1
+        self.next_s = now_s + backoff_s(self._tries, FIRST_PAUSE_S, LONGEST_PAUSE_S)
 
     def reset(self) -> None:
-        self._pause_s, self.next_s = FIRST_PAUSE_S, 0.0
+        self._tries = 0
+        self.next_s = 0.0

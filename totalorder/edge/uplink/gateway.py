@@ -17,6 +17,7 @@ from dataclasses import dataclass, field
 from enum import Enum, StrEnum, auto
 from typing import NamedTuple
 
+from totalorder.backoff import backoff_s
 from totalorder.edge.core.events import Missed, Place, StoredEvent, Vector
 
 MAX_BATCH_EVENTS = 1000
@@ -98,7 +99,7 @@ class Failure(Enum):
 
 
 _RETRY_S = {Failure.FENCED: 1.0, Failure.OUTAGE: 1.0, Failure.REFUSED: 20.0}
-_MAX_DOUBLINGS = 5
+_MAX_GROWTH = 32
 
 
 class Gateway:
@@ -167,8 +168,8 @@ class Gateway:
         self.state, self.reachable = State.DISCONNECTED, failure is Failure.FENCED
         wait_s = _RETRY_S[failure] * (0.5 + jitter)
         if failure is Failure.FENCED:
-            wait_s *= 2 ** min(self._fenced_since_commit, _MAX_DOUBLINGS)
             self._fenced_since_commit += 1
+            wait_s = backoff_s(self._fenced_since_commit, wait_s, _MAX_GROWTH * wait_s)
         self._not_before = now + wait_s
 
     def _plan(self, events: Sequence[StoredEvent]) -> Commit | None:

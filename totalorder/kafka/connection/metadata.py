@@ -12,6 +12,7 @@ import numpy as np
 import numpy.typing as npt
 from kafka.errors import RequestTimedOutError, RetriableError, TopicAuthorizationFailedError, for_code
 
+from totalorder.backoff import backoff_s
 from totalorder.errors import BrokerUnavailable, Error, SettingsError
 from totalorder.kafka.config import plain_names
 from totalorder.kafka.connection.broker import WAIT_S, BrokerConnection, Connector, receive_all
@@ -189,7 +190,8 @@ class MetadataClient:
 
     def _again(self, ask: Callable[[float], T]) -> T:
         """Retries `ask` with backoff, passing it the remaining seconds."""
-        until_s, pause_s = time.monotonic() + self._timeout_s, _PAUSE_S
+        until_s = time.monotonic() + self._timeout_s
+        failures = 0
         while True:
             turn = self._turn
             try:
@@ -197,10 +199,11 @@ class MetadataClient:
             except (_TransientError, BrokerUnavailable, ResponseError) as error:
                 # The next attempt asks another broker. A failed connection has advanced the turn already.
                 self._refresh_at_s, self._turn = 0.0, self._turn + (self._turn == turn)
+                failures += 1
+                pause_s = backoff_s(failures, _PAUSE_S, 1.0)
                 if time.monotonic() + pause_s > until_s:
                     raise self._timeout_error(error) from error
             time.sleep(pause_s)
-            pause_s = min(1.0, 2 * pause_s)
 
     def _timeout_error(self, error: Exception) -> Exception:
         if isinstance(error, _TransientError):

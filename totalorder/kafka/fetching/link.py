@@ -4,6 +4,7 @@ import math
 from collections.abc import Mapping
 from concurrent.futures import Future
 
+from totalorder.backoff import backoff_s
 from totalorder.errors import BrokerUnavailable, SettingsError
 from totalorder.kafka.connection.broker import BrokerConnection, Connector
 from totalorder.kafka.connection.protocol import EPOCH_END, FETCH, Address, Api, EpochQuery, epochs_request
@@ -174,8 +175,8 @@ class Link:
     def fail(self, now: float, reason: str) -> None:
         """Disconnects and backs off."""
         self.disconnect()
-        backoff_ms = self._limits.reconnect_backoff_ms * 2 ** min(self.failures, 20)
-        self.ready_at = now + min(backoff_ms, self._limits.reconnect_backoff_max_ms) / 1000
+        first_s = self._limits.reconnect_backoff_ms / 1000
+        self.ready_at = now + backoff_s(self.failures + 1, first_s, self._limits.reconnect_backoff_max_ms / 1000)
         self.failures, self.reason = self.failures + 1, reason
 
     def disconnect(self) -> None:

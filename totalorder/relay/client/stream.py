@@ -14,6 +14,7 @@ from urllib.parse import urlsplit
 
 import aiohttp
 
+from totalorder.backoff import backoff_s
 from totalorder.errors import Contradiction, Error, EventsLost, HistoryLost, SettingsError, WireError
 from totalorder.relay.core.errors import AccessDenied, RelayUnavailable
 from totalorder.relay.core.frames import (
@@ -163,7 +164,7 @@ async def follow(
                         remedy=remedy,
                     )
             relays.append(relays.pop(0))
-            await asyncio.sleep(random.uniform(0.5, 1) * min(2.0, 0.05 * 2 ** min(failures // len(relays), 6)))
+            await asyncio.sleep(random.uniform(0.5, 1) * backoff_s(failures // len(relays) + 1, 0.05, 2.0))
 
 
 async def _connection(

@@ -9,11 +9,10 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from typing import NamedTuple
 
+from totalorder.backoff import backoff_s
 from totalorder.errors import PayloadError, SettingsError, StoreUnavailable
 from totalorder.subscriber.positions.failures import Cause, cause_of, omits_column
 from totalorder.subscriber.validation import check_count, check_seconds
-
-_MAX_DOUBLINGS = 64
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -57,7 +56,7 @@ class Retry:
         """
         if self.times is not None and failures > self.times:
             return None
-        return min(self.most_s, self.first_s * 2.0 ** min(failures - 1, _MAX_DOUBLINGS))
+        return backoff_s(failures, self.first_s, self.most_s)
 
 
 def _error_classes(given: object) -> tuple[type[Exception], ...]:
