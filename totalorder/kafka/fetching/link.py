@@ -175,9 +175,11 @@ class Link:
     def fail(self, now: float, reason: str) -> None:
         """Disconnects and backs off."""
         self.disconnect()
+        self.failures += 1
+        self.reason = reason
+
         first_s = self._limits.reconnect_backoff_ms / 1000
-        self.ready_at = now + backoff_s(self.failures + 1, first_s, self._limits.reconnect_backoff_max_ms / 1000)
-        self.failures, self.reason = self.failures + 1, reason
+        self.ready_at = now + backoff_s(self.failures, first_s, self._limits.reconnect_backoff_max_ms / 1000)
 
     def disconnect(self) -> None:
         """Discards the request in flight and its response."""

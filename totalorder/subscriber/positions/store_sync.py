@@ -257,8 +257,7 @@ class StoreSync:
     def _missing(self, kafka: Position, delivered_g: int) -> RowMismatch:
         return RowMissing(
             f"Stored position is missing: {self._store} has no position for subscriber {self._id!r}, "
-            "which may have received events up "
-            f"to g {delivered_g}",
+            f"which may have received events up to g {delivered_g}",
             remedy="Check whether the database was replaced or restored from a backup. To rebuild it, restore a dump "
             f'of another replica, and use a new id with initial="stored:ITS_ID". {_START_NOW}. If the id had no store '
             f"before, adopt=True resumes after its acknowledged position, {kafka}",
