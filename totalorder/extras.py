@@ -1,8 +1,10 @@
 """Reports which extra provides a missing package."""
 
-from importlib import import_module
+from collections.abc import Callable
 from importlib.util import find_spec
 from typing import Any
+
+import lazy_loader
 
 from totalorder.errors import EnvironmentProblem
 
@@ -39,16 +41,19 @@ def problem_of(error: ModuleNotFoundError) -> EnvironmentProblem | None:
     return missing_extra(_BROUGHT_ALONG[module]) if module in _BROUGHT_ALONG else None
 
 
-def load_name(package: str, homes: dict[str, str], name: str, extra: str) -> Any:
-    """Implements `__getattr__` for a package that needs an extra. `homes` has the submodule of each public name."""
-    if name not in homes:
-        raise AttributeError(f"module {package!r} has no attribute {name!r}")
-    try:
-        return getattr(import_module(f"{package}.{homes[name]}"), name)
-    except ModuleNotFoundError as error:
-        if (error.name or "").partition(".")[0] not in _MODULES[extra]:
-            raise
-        raise missing_extra(extra, name) from error
+def lazy_names(package: str, file: str, extra: str) -> tuple[Callable[[str], Any], Callable[[], list[str]], list[str]]:
+    """Returns `__getattr__`, `__dir__` and `__all__` for a package that needs an extra. Its stub lists the names."""
+    load, list_names, names = lazy_loader.attach_stub(package, file)
+
+    def load_or_explain(name: str) -> Any:
+        try:
+            return load(name)
+        except ModuleNotFoundError as error:
+            if (error.name or "").partition(".")[0] not in _MODULES[extra]:
+                raise
+            raise missing_extra(extra, name) from error
+
+    return load_or_explain, list_names, names
 
 
 def missing_extra(extra: str, user: str = "This command") -> EnvironmentProblem:

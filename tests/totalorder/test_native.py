@@ -29,7 +29,7 @@ def decoding(tmp_path):
     """The decoder's folder in a copy of the package."""
     copy = tmp_path / "totalorder"
     shutil.copytree(PACKAGE / "kafka" / "decoding", copy / "kafka" / "decoding")
-    for name in ("__init__.py", "_native.py", "kafka/__init__.py"):
+    for name in ("__init__.py", "__init__.pyi", "_native.py", "kafka/__init__.py"):
         shutil.copy(PACKAGE / name, copy / name)
     return copy / "kafka" / "decoding"
 

@@ -34,6 +34,7 @@ def test_editors_find_every_top_level_package() -> None:
     links = {f"totalorder.{link.name}": link.resolve() for link in (ROOT / folder / "totalorder").iterdir()}
     packages = {name: ROOT / path for name, path in PROJECT["tool"]["setuptools"]["package-dir"].items()}
 
+    assert links.pop("totalorder.__init__.pyi") == packages["totalorder"] / "__init__.pyi"
     assert links.pop("totalorder.__init__.py") == packages.pop("totalorder") / "__init__.py"
     assert links == packages
 

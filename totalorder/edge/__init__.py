@@ -9,33 +9,6 @@ them for a few rounds and deliver them sorted by place. An event that arrives af
 The public names load on first use, so importing this package does not need the extra `edge`.
 """
 
-from typing import TYPE_CHECKING
+from totalorder.extras import lazy_names
 
-from totalorder.extras import load_name
-
-if TYPE_CHECKING:
-    from totalorder.edge.core.events import EdgeEvent as EdgeEvent, Missed as Missed, Place as Place
-    from totalorder.edge.faults import Faults as Faults
-    from totalorder.edge.group import EdgeGroup as EdgeGroup
-    from totalorder.edge.keys import generate_key as generate_key
-    from totalorder.edge.uplink import Uplink as Uplink
-
-_MODULES = {
-    "EdgeEvent": "core.events",
-    "EdgeGroup": "group",
-    "Faults": "faults",
-    "Missed": "core.events",
-    "Place": "core.events",
-    "Uplink": "uplink",
-    "generate_key": "keys",
-}
-
-__all__ = ["EdgeEvent", "EdgeGroup", "Faults", "Missed", "Place", "Uplink", "generate_key"]
-
-
-def __getattr__(name: str) -> object:
-    return load_name(__name__, _MODULES, name, "edge")
-
-
-def __dir__() -> list[str]:
-    return __all__
+__getattr__, __dir__, __all__ = lazy_names(__name__, __file__, "edge")

@@ -9,26 +9,9 @@ can resume at any relay. `core` has the pure data structures and the wire format
 Python clients and `static` the JavaScript client and the page. `tokens` signs and verifies access tokens. `overlay`
 and `mesh` join relays into trees, and `live` delivers events before their stamps.
 
-The names below are imported on first use, because they need the extra `relay`.
+The public names load on first use, because they need the extra `relay`.
 """
 
-from typing import TYPE_CHECKING, Any
+from totalorder.extras import lazy_names
 
-from totalorder.extras import load_name
-
-if TYPE_CHECKING:
-    from totalorder.relay.client.readers import AsyncRelayReader, RelayReader
-    from totalorder.relay.core.errors import AccessDenied, RelayUnavailable
-
-__all__ = ["AccessDenied", "AsyncRelayReader", "RelayReader", "RelayUnavailable"]
-
-_MODULES = {
-    "AccessDenied": "core.errors",
-    "AsyncRelayReader": "client.readers",
-    "RelayReader": "client.readers",
-    "RelayUnavailable": "core.errors",
-}
-
-
-def __getattr__(name: str) -> Any:
-    return load_name(__name__, _MODULES, name, "relay")
+__getattr__, __dir__, __all__ = lazy_names(__name__, __file__, "relay")

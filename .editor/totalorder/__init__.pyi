@@ -1,0 +1,1 @@
+../../totalorder/__init__.pyi
