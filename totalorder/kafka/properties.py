@@ -5,13 +5,13 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
+import javaproperties
+
 from totalorder.errors import SettingsError
 from totalorder.kafka.config import DECIDED, plain_names
 from totalorder.user_input import expand_locations, read_text
 
-_PAIR = re.compile(r"((?:\\.|[^\\=:\s])*+)\s*+[=:]?\s*+(.*)", re.DOTALL)
-_ESCAPE = re.compile(r"\\(u[0-9a-fA-F]{4}|.)", re.DOTALL)
-_ESCAPES = {"t": "\t", "n": "\n", "r": "\r", "f": "\f"}
+_LINE_END = re.compile(r"\r\n?|\n")
 _NAME = re.compile(r"[a-z][\w-]*(?:\.[\w-]+)+|acks|retries")
 _PLACEHOLDER = re.compile(r"\{\{ *[A-Z_]{3,} *\}\}|<[A-Z_-]{6,}>")
 _OF_APPLICATIONS = re.compile(
@@ -31,8 +31,7 @@ def read_properties(path: str | Path) -> ClientProperties:
     """Reads a file in Java's properties format. Raises SettingsError, which never quotes a value."""
     text = read_text(path, "the Kafka properties file")
     found = {}
-    for number, line in _logical_lines(text):
-        name, value = _pair(line)
+    for number, name, value in _entries(text, str(path)):
         if not _NAME.fullmatch(name):
             raise SettingsError(
                 f"Invalid line in {path}: line {number} does not start with the name of a Kafka setting",
@@ -50,34 +49,19 @@ def read_properties(path: str | Path) -> ClientProperties:
 
 def parse_properties(text: str) -> dict[str, str]:
     """Returns all entries of a text in Java's properties format."""
-    return dict(_pair(line) for _, line in _logical_lines(text))
+    return {name: value for _, name, value in _entries(text, "the properties")}
 
 
-def _pair(line: str) -> tuple[str, str]:
-    pair = _PAIR.fullmatch(line)
-    assert pair is not None
-    return _unescaped(pair[1]), _unescaped(pair[2])
-
-
-def _logical_lines(text: str) -> Iterator[tuple[int, str]]:
-    """Yields each entry with the number of its first line. An odd number of backslashes continues a line."""
-    first, parts = 0, list[str]()
-    for number, raw in enumerate([*re.split(r"\r\n?|\n", text), ""], 1):
-        line = raw.lstrip()
-        if not parts:
-            if not line or line[0] in "#!":
-                continue
-            first = number
-        continues = (len(line) - len(line.rstrip("\\"))) % 2
-        parts.append(line[:-1] if continues else line)
-        if not continues:
-            yield first, "".join(parts)
-            parts = []
-
-
-def _unescaped(text: str) -> str:
-    def character(found: re.Match[str]) -> str:
-        return chr(int(found[1][1:], 16)) if len(found[1]) > 1 else _ESCAPES.get(found[1], found[1])
-
-    # Java writes a character outside the basic plane as two escapes.
-    return _ESCAPE.sub(character, text).encode("utf-16", "surrogatepass").decode("utf-16", "replace")
+def _entries(text: str, where: str) -> Iterator[tuple[int, str, str]]:
+    """Yields the number of each entry's first line, its name and its value."""
+    number = 1
+    try:
+        for element in javaproperties.parse(text):
+            if isinstance(element, javaproperties.KeyValue):
+                yield number, element.key, element.value
+            number += len(_LINE_END.findall(element.source))
+    except javaproperties.InvalidUEscapeError:  # Its message quotes a part of the value.
+        raise SettingsError(
+            f"Invalid line in {where}: line {number} has \\u without four hexadecimal digits",
+            remedy="Write a backslash as two backslashes",
+        ) from None
