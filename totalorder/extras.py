@@ -8,7 +8,7 @@ import lazy_loader
 
 from totalorder.errors import EnvironmentProblem
 
-_SPARK = ("pyspark", "numba", "pandas")
+_SPARK = ("pyspark", "numba", "pandas", "psutil")
 _RELAY = ("aiohttp", "cryptography", "jwt", "msgspec", "sqlglot", "uvloop")
 _MODULES = {
     "spark": _SPARK,

@@ -1,15 +1,15 @@
-"""Reads Linux's /proc to find out which child processes of Spark's JVM are stopped and which have been running."""
+"""Finds out which child processes of Spark's JVM are stopped and which have been running."""
 
 import contextlib
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-_PROC = Path("/proc")
+import psutil
+
 _SOURCE, _DAEMON = "python_streaming_source_runner", "daemon"
-_DAEMON_TICKS = 20
-"""A daemon uses this many CPU ticks almost at once while it imports modules, but needs hours for them while idle."""
-_SWITCHES = ("voluntary_ctxt_switches", "nonvoluntary_ctxt_switches")
+_DAEMON_CPU_S = 0.2
+"""A daemon uses this much CPU time almost at once while it imports modules, but needs hours for it while idle."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -19,7 +19,7 @@ class ProcessStatus:
     pid: int
     name: str
     is_stopped: bool
-    ran: tuple[int, ...]
+    ran: tuple[float, ...]
 
     def __str__(self) -> str:
         return f"{self.name} {self.pid}"
@@ -40,14 +40,19 @@ def below(java: int) -> list[ProcessStatus]:
 
 def is_stopped(pid: int) -> bool:
     """Returns whether a signal or a debugger has stopped the process."""
-    fields = _stat(pid)
-    return bool(fields) and fields[0] in ("T", "t")
+    try:
+        return psutil.Process(pid).status() in (psutil.STATUS_STOPPED, psutil.STATUS_TRACING_STOP)
+    except psutil.Error:
+        return False
 
 
-def cpu_ticks(pid: int) -> int:
-    """Returns the CPU time of all threads of the process in clock ticks, or 0 if it has exited."""
-    fields = _stat(pid)
-    return int(fields[11]) + int(fields[12]) if fields else 0
+def cpu_s(pid: int) -> float:
+    """Returns the CPU time of all threads of the process, or 0 if it has exited."""
+    try:
+        times = psutil.Process(pid).cpu_times()
+    except psutil.Error:
+        return 0.0
+    return float(times.user + times.system)
 
 
 def started_by(parent: int, command: str) -> int | None:
@@ -60,39 +65,31 @@ def _seen(pid: int, *, is_daemon: bool = False) -> ProcessStatus | None:
     if ran is None:
         return None
     if is_daemon:
-        ran = (sum(ran[:2]) // _DAEMON_TICKS,)
+        ran = (ran[0] // _DAEMON_CPU_S,)
     name = "the source's process" if _SOURCE in _command(pid) else "Spark's daemon" if is_daemon else "Python worker"
     return ProcessStatus(pid=pid, name=name, is_stopped=is_stopped(pid), ran=ran)
 
 
-def _ran(pid: int) -> tuple[int, ...] | None:
-    """Returns the main thread's CPU ticks and context switches. Computing increases the first, polling the second."""
+def _ran(pid: int) -> tuple[float, ...] | None:
+    """Returns the main thread's CPU time and context switches. Computing increases the first, polling the second."""
     try:
-        status = (_PROC / f"{pid}/status").read_text()
-    except OSError:
+        process = psutil.Process(pid)
+        main_s = sum(thread.user_time + thread.system_time for thread in process.threads() if thread.id == pid)
+        return main_s, *process.num_ctx_switches()
+    except psutil.Error:
         return None
-    switches = [int(line.split()[1]) for line in status.splitlines() if line.startswith(_SWITCHES)]
-    fields = _stat(pid, f"/task/{pid}")
-    return (int(fields[11]), int(fields[12]), *switches) if fields else None
-
-
-def _stat(pid: int, task: str = "") -> list[str]:
-    """Returns the fields of the stat file from the process state onwards, or an empty list if it has exited."""
-    try:
-        return (_PROC / f"{pid}{task}/stat").read_text(errors="replace").rpartition(")")[2].split()
-    except OSError:
-        return []
 
 
 def _children(pid: int) -> Iterator[int]:
+    """psutil would read every process of the machine, and the watchdog could take that CPU time for progress."""
     with contextlib.suppress(OSError):
-        for task in (_PROC / f"{pid}/task").iterdir():
+        for task in Path(f"/proc/{pid}/task").iterdir():
             with contextlib.suppress(OSError):
                 yield from map(int, (task / "children").read_text().split())
 
 
 def _command(pid: int) -> str:
     try:
-        return (_PROC / f"{pid}/cmdline").read_text(errors="replace")
-    except OSError:
+        return " ".join(psutil.Process(pid).cmdline())
+    except psutil.Error:
         return ""

@@ -137,8 +137,8 @@ class Watchdog:
         self._asked_s: float | None = None
         """When the outstanding request for the status was sent, or None if there is none."""
         self._over = threading.Event()
-        self._paces: dict[int, tuple[int, float, int]] = {}
-        """For each process: its CPU ticks, when they were read, and how many times it was found busy."""
+        self._paces: dict[int, tuple[float, float, int]] = {}
+        """For each process: its CPU time, when it was read, and how many times it was found busy."""
         self._end_again_s = 0.0
         self._is_java_killed = self._is_freed = False
 
@@ -198,10 +198,11 @@ class Watchdog:
 
     def _moves(self, pid: int) -> int:
         """Returns a counter that increases if the process was busy since the last call."""
-        ticks, at_s, times = self._paces.get(pid, (0, 0.0, 0))
-        now_s, now = time.monotonic(), procfs.cpu_ticks(pid)
-        is_busy = now - ticks > _BUSY * (now_s - at_s) * os.sysconf("SC_CLK_TCK")
-        self._paces[pid] = now, now_s, times + is_busy
+        before_s, at_s, times = self._paces.get(pid, (0.0, 0.0, 0))
+        now_s = time.monotonic()
+        used_s = procfs.cpu_s(pid)
+        is_busy = used_s - before_s > _BUSY * (now_s - at_s)
+        self._paces[pid] = used_s, now_s, times + is_busy
         return self._paces[pid][2]
 
     def _end(self, verdict: Error) -> None:

@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import cast
 
+import psutil
 import pytest
 import structlog
 from hypothesis import given, strategies as st
@@ -195,7 +196,7 @@ def _at(java: subprocess.Popen[str], pid: int) -> procfs.ProcessStatus:
 def test_exited_process_has_empty_statistics() -> None:
     with subprocess.Popen([sys.executable, "-c", ""]) as gone:
         pass
-    assert (procfs.below(gone.pid), procfs.is_stopped(gone.pid), procfs.cpu_ticks(gone.pid)) == ([], False, 0)
+    assert (procfs.below(gone.pid), procfs.is_stopped(gone.pid), procfs.cpu_s(gone.pid)) == ([], False, 0)
 
 
 class Job:
@@ -236,17 +237,19 @@ def test_own_cpu_use_counts_as_progress_only_for_an_in_process_job(
     works_here: bool, family: subprocess.Popen[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     speak(family)
-    watch, ticks, now = watchdog_of(Job(), family, monkeypatch, owns_java=True, works_here=works_here), [0], [0.0]
-    used = {os.getpid(): lambda: ticks[0]}
-    monkeypatch.setattr(procfs, "cpu_ticks", lambda pid: used.get(pid, lambda: 0)())
+    watch, cpu_s, now = watchdog_of(Job(), family, monkeypatch, owns_java=True, works_here=works_here), [0], [0.0]
+    used = {os.getpid(): lambda: cpu_s[0]}
+    monkeypatch.setattr(procfs, "cpu_s", lambda pid: used.get(pid, lambda: 0)())
     monkeypatch.setattr("totalorder.jobs.spark.watchdog.time.monotonic", lambda: now[0])
-    wait_until(lambda: all(procfs._stat(one.pid)[0] == "S" for one in procfs.below(family.pid)), "all wait")
+    wait_until(
+        lambda: all(psutil.Process(one.pid).status() == "sleeping" for one in procfs.below(family.pid)), "all wait"
+    )
     waits = watch.sight()
     now[0] += 1
-    ticks[0] += os.sysconf("SC_CLK_TCK") // 10
+    cpu_s[0] += 0.1
     assert watch.sight() == waits, "observing uses a little CPU too"
     now[0] += 1
-    ticks[0] += os.sysconf("SC_CLK_TCK") // 2
+    cpu_s[0] += 0.5
     assert (watch.sight() != waits) == works_here
 
 
@@ -302,7 +305,7 @@ def test_busy_worker_or_jvm_counts_as_progress(family: subprocess.Popen[str], mo
     wait_until(lambda: watch.sight() == watch.sight(), "all wait again")
     waits = watch.sight()
     with subprocess.Popen([sys.executable, "-c", "while True: pass"]) as busy:
-        monkeypatch.setattr(procfs, "cpu_ticks", lambda _, ticks=procfs.cpu_ticks: ticks(busy.pid))
+        monkeypatch.setattr(procfs, "cpu_s", lambda _, cpu_s=procfs.cpu_s: cpu_s(busy.pid))
         wait_until(lambda: watch.sight().mark != waits.mark, "a busy JVM counts as progress")
         busy.kill()
 
