@@ -1,6 +1,6 @@
-"""Helpers for messages: shortened lists of names, times, and spelling suggestions."""
+"""Helpers for messages: shortened lists of names, tables, times, and spelling suggestions."""
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from datetime import UTC, datetime
 
 LOG_TIME = "%Y-%m-%dT%H:%M:%S%z"
@@ -11,6 +11,13 @@ def few(names: Sequence[str], limit: int) -> str:
     """Joins the first `limit` names and appends the number of remaining ones."""
     more = f" and {len(names) - limit:,} more" if len(names) > limit else ""
     return ", ".join(names[:limit]) + more
+
+
+def padded(rows: Sequence[Sequence[str]]) -> Iterator[str]:
+    """Yields the lines of a table with aligned columns. They are never wrapped, so that scripts can read them."""
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    for row in rows:
+        yield "  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip()
 
 
 def utc_text(time: datetime, timespec: str = "milliseconds") -> str:

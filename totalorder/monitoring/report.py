@@ -17,7 +17,7 @@ from totalorder.monitoring.assessment import (
 from totalorder.monitoring.federation_lag import FederationIdStatus
 from totalorder.monitoring.observation import ParkedEvents
 from totalorder.monitoring.replicas import ReplicaStatus
-from totalorder.text import few, utc_text
+from totalorder.text import few, padded, utc_text
 
 MAX_ROWS = 20
 _MAX_TOPICS_CHARS = 40
@@ -165,10 +165,7 @@ def _number(value: int | None) -> str:
 def _table(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> Iterator[str]:
     if not rows:
         return
-    shown = [headings, *rows[:MAX_ROWS]]
-    widths = [max(map(len, column)) for column in zip(*shown, strict=True)]
     yield ""
-    for row in shown:
-        yield "  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip()
+    yield from padded([headings, *rows[:MAX_ROWS]])
     if len(rows) > MAX_ROWS:
         yield f"and {len(rows) - MAX_ROWS:,} more; --json lists all"

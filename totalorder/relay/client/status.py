@@ -11,6 +11,7 @@ import aiohttp
 from totalorder.errors import Error, SettingsError
 from totalorder.relay.client.stream import GATEWAY_ERRORS, endpoint, explain_response, printable
 from totalorder.relay.core.errors import AccessDenied, RelayUnavailable
+from totalorder.text import padded
 
 _TIMEOUT_S = 10
 _SUMMARY = {"status", "lag_s", "idle_s", "position", "clients", "replays", "history_bytes", "history_limit_bytes"}
@@ -76,11 +77,9 @@ def status_lines(status: dict[str, Any]) -> Iterator[str]:
 def _table(records: list[dict[str, Any]]) -> Iterator[str]:
     columns = list(dict.fromkeys(name for record in records for name, value in record.items() if value is not None))
     rows = [columns, *([_cell(record.get(name)) for name in columns] for record in records)]
-    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     if records:
         yield ""
-        for row in rows:
-            yield "  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip()
+        yield from padded(rows)
 
 
 def _cell(value: object) -> str:
