@@ -6,10 +6,10 @@ Spark nor a Kafka client.
 
 import sys
 import warnings
+from collections.abc import Callable
+from functools import cache
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from types import ModuleType
-
-import lazy_loader
 
 from totalorder import _native
 
@@ -53,9 +53,23 @@ if sys.version_info < (3, 13) and PathFinder in sys.meta_path:  # Later versions
 if PathFinder in sys.meta_path:
     sys.meta_path.insert(sys.meta_path.index(PathFinder), _native.BuildFinder)
 
-__getattr__, _, _names = lazy_loader.attach_stub(__name__, __file__)
-__all__ = ["__version__", *sorted({*_names} - _PACKAGES - _OF_EXTRAS)]
+
+@cache
+def _exports() -> tuple[Callable[[str], object], set[str]]:
+    """Returns the function that loads a name, and the public names."""
+    import lazy_loader  # scripts/setup.py imports this package before any dependency is installed.
+
+    load, _, names = lazy_loader.attach_stub(__name__, __file__)
+    return load, set(names) - _PACKAGES
+
+
+def __getattr__(name: str) -> object:
+    load, names = _exports()
+    if name == "__all__":
+        return ["__version__", *sorted(names - _OF_EXTRAS)]
+    return load(name)
 
 
 def __dir__() -> list[str]:
-    return [*__all__, *_OF_EXTRAS]
+    _, names = _exports()
+    return ["__version__", *names]

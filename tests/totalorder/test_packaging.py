@@ -51,7 +51,7 @@ def test_an_extra_that_has_installed_confluent_kafka_still_does(extra: str) -> N
 def test_every_public_name_is_there() -> None:
     for name in totalorder.__all__:
         assert getattr(totalorder, name) is not None
-    with pytest.raises(AttributeError, match="no attribute 'nonsense'"):
+    with pytest.raises(AttributeError, match="attribute nonsense"):
         _ = totalorder.nonsense
 
 
@@ -74,6 +74,11 @@ def test_completion_offers_every_public_name() -> None:
 
 def test_importing_the_package_loads_no_heavy_modules() -> None:
     assert not imported_by("import totalorder; totalorder.Error") & (HEAVY | {"rich", "typer"})
+
+
+def test_setup_can_look_for_java_before_any_dependency_is_installed() -> None:
+    code = "import totalorder.errors, totalorder.local.java"
+    subprocess.run([sys.executable, "-S", "-c", code], cwd=ROOT, check=True, timeout=120)
 
 
 def test_the_subscriber_needs_no_spark() -> None:
