@@ -97,6 +97,10 @@ def _sites(remedy: str = _LEAVE_OUT) -> _Refused:
     return _refused(_SITES, _WITH_SITES, remedy)
 
 
+def _sites_subscriber(remedy: str) -> _Refused:
+    return _refused(_SITES_SUBSCRIBER, _WITH_SITES, remedy)
+
+
 def _sites_export(remedy: str) -> _Refused:
     return _refused(_SITES_EXPORT, "Not available with --federation: {option}", remedy)
 
@@ -117,10 +121,6 @@ def _needs_sites(kinds: frozenset[Kind]) -> _Refused:
     return _refused(kinds, "{option} needs federation=", "Pass a federation file, or leave it out")
 
 
-_NO_STATE = _refused(
-    _SITES_READER, "A Reader does not take the argument {option}", "It saves nothing. Use a Subscriber"
-)
-_NO_END = _refused(_SITES_SUBSCRIBER, "A Subscriber does not take the argument {option}", "Use a Reader")
 _NO_POINT = _cdc_export() | _refused(
     _TRANSACTIONS,
     "Invalid start: {option}",
@@ -154,30 +154,34 @@ _OPTIONS: Mapping[str, Row] = {
     "deserializer": Row(_KAFKA_CLASSES | _RELAY),
     # Where to start and to end.
     "start": Row(_ALL),
-    "initial": Row(_SUBSCRIBERS, _transactions() | _NO_STATE),
-    "until": Row(_READERS | _RELAY | _DATAFRAME, _NO_END),
+    "initial": Row(_SUBSCRIBERS, _transactions()),
+    "until": Row(_READERS | _RELAY | _DATAFRAME),
     "group_id": Row(
         _SUBSCRIBER | _EXPORT,
-        _sites(_ONE_CLUSTER) | _sites_export(_ONE_CLUSTER) | _transactions(_NO_OFFSETS) | _cdc_export(_NO_OFFSETS),
+        _sites_subscriber(_ONE_CLUSTER)
+        | _sites_export(_ONE_CLUSTER)
+        | _transactions(_NO_OFFSETS)
+        | _cdc_export(_NO_OFFSETS),
     ),
     # The subscription.
-    "id": Row(_WITH_ID, _NO_STATE),
-    "positions": Row(_SUBSCRIBERS | _TRANSACTIONS, _NO_STATE),
-    "standby": Row(_WITH_ID, _NO_STATE),
+    "id": Row(_WITH_ID),
+    "positions": Row(_SUBSCRIBERS | _TRANSACTIONS),
+    "standby": Row(_WITH_ID),
     "export": Row(
         _SUBSCRIBER,
-        _sites("Subscribe to the export's ordered topic, in the domain that reads it") | _transactions(_LEAVE_OUT),
+        _sites_subscriber("Subscribe to the export's ordered topic, in the domain that reads it")
+        | _transactions(_LEAVE_OUT),
     ),
     "lease_s": Row(
         _SUBSCRIBER | _TRANSACTIONS,
-        _sites("An id of a federation holds nothing at the sequencers, so it needs no lease"),
+        _sites_subscriber("An id of a federation holds nothing at the sequencers, so it needs no lease"),
     ),
     "save_interval_s": Row(_SUBSCRIBERS | _TRANSACTIONS),
     "receipts": Row(_WITH_ID),
-    **dict.fromkeys(("replica_of", "code_version"), Row(_SUBSCRIBERS | _TRANSACTIONS, _NO_STATE)),
+    **dict.fromkeys(("replica_of", "code_version"), Row(_SUBSCRIBERS | _TRANSACTIONS)),
     "control_key": Row(
         _WITH_GRANT,
-        _sites("An id of a federation sends no requests. Restrict writes to <domain>.positions with ACLs"),
+        _sites_subscriber("An id of a federation sends no requests. Restrict writes to <domain>.positions with ACLs"),
         ignored=_SITES_EXPORT,
     ),
     # The connection.

@@ -93,14 +93,11 @@ class Options:
 
     @classmethod
     def of(cls, arguments: Mapping[str, Any], without: Iterable[str] = ()) -> "Options":
-        """Create the options from the `locals()` of a constructor, in which `settings` may hold more arguments."""
-        given = {name: value for name, value in arguments.items() if name not in ("self", "settings", *without)}
-        if isinstance(given["start"], str) and given["start"] == "new" and "id" in given:
-            given["start"] = "now"
+        """Create the options from the `locals()` of a constructor."""
+        given = {name: value for name, value in arguments.items() if name not in ("self", *without)}
         if given.get("kafka_topics") is not None:
             given["kafka_topics"] = frozenset(checked_topics(given["kafka_topics"], "kafka_topics"))
         given["nonce"] = given.get("nonce") or ""
-        given |= arguments.get("settings", {})
         if "id" in given and given.get("initial") is None:
             given["initial"] = "now" if given.get("positions") is None else "complete"
         options = cls(**given)

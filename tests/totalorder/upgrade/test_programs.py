@@ -35,16 +35,6 @@ def test_every_stored_release_is_tested():
     assert sorted(path.name for path in RELEASES.iterdir()) == sorted(NAMES)
 
 
-def test_start_new_skips_pending_events():
-    sim = Simulation()
-    sim.subscriber("a").close()
-    sim.publish("a", "skipped")
-    sim.tick(1)
-    with sim.subscriber("a", start="new") as subscriber:
-        sim.publish("a", "wanted")
-        assert take(subscriber, 1)[0].value == b"wanted"
-
-
 def test_the_flag_new_means_start_now(monkeypatch):
     def record(*_, start, **__):
         raise to.Error(f"start is {start}")

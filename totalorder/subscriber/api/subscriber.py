@@ -115,7 +115,7 @@ class Subscriber(Hostable[Handed]):
             may lie before the id first subscribed. Events from before the subscription are delivered after all stamps
             since that point have been read; the lease is not renewed during that read. Later processes should use
             "saved" or a position stored since. If a process is killed while it applies such a start, the next one
-            starts the same way. "complete" is as for `initial`, and "new" is an alias of "now".
+            starts the same way. "complete" is as for `initial`.
         on_lost: What to do when Kafka has deleted data that is still needed. "fail" raises EventsLost: for an event,
             after all earlier events are delivered; for stamps, immediately. "skip" delivers a Lost instead, which you
             acknowledge like an event; annotate the subscriber as `Subscriber[Event | Lost]`. If stamps were deleted,
@@ -221,7 +221,7 @@ class Subscriber(Hostable[Handed]):
         group_id: str | None = None,
         pattern: str | None = None,
         where: str | None = None,
-        start: Start | Literal["saved", "new", "complete"] = "saved",
+        start: Start | Literal["saved", "complete"] = "saved",
         on_lost: Literal["fail", "skip"] = "fail",
         deserializer: Callable[[Event], Any] | None = None,
         standby: bool = False,
