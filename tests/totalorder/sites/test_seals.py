@@ -14,6 +14,7 @@ import totalorder as to
 from totalorder.cli.admin import sites as commands
 from totalorder.cli.app import main
 from totalorder.sites.core.membership import Member, Membership, Seal, encode_entry
+from totalorder.sites.core.merge import LeftTheOrder
 from totalorder.sites.core.seals import is_majority
 
 
@@ -208,7 +209,7 @@ def test_forced_seals_from_both_sides_are_reported_and_the_advised_repair_works(
 
     winner.links.cut = loser.links.cut = set()
     two.rest(5)
-    assert (type(winner.error), type(loser.error)) == (to.Contradiction, to.Contradiction)
+    assert (type(winner.error), type(loser.error)) == (LeftTheOrder, LeftTheOrder)
 
     two.us.members.clear()
     two.admin().join(no_topic)
