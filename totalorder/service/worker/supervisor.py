@@ -50,7 +50,7 @@ from totalorder.subscriber.event import Event
 from totalorder.subscriber.handlers.policy import Retry
 from totalorder.subscriber.joining import joining_at_stored_position
 from totalorder.subscriber.monitoring.condition import ServiceCondition
-from totalorder.subscriber.positions.store import PositionStore
+from totalorder.subscriber.positions.store import PositionMissing, PositionOutdated, PositionStore
 from totalorder.subscriber.standby.forwarder import ForwardedCall, Forwarder, OtherDatabase
 from totalorder.subscriber.standby.turn import OtherTopics
 from totalorder.subscriber.sync.call import SyncCall
@@ -61,9 +61,8 @@ _TRANSIENT = (
     *(Fenced, OtherTopics),
 )
 _REMEDIES = {
-    "Stored position is missing": "Check `database`. To rebuild an empty one from the first event, use a new `replica` "
-    "name",
-    "Stored position is out of date": "If the database was restored from a backup, use a new `replica` name and "
+    PositionMissing: "Check `database`. To rebuild an empty one from the first event, use a new `replica` name",
+    PositionOutdated: "If the database was restored from a backup, use a new `replica` name and "
     'initial="stored:{id}". It then applies the events since the backup',
 }
 _COPY_REMEDY = (
@@ -317,7 +316,7 @@ class Worker:
         except OtherDatabase as error:
             raise SettingsError(error.what, remedy=_COPY_REMEDY.format(id=self._settings.id)) from None
         except StateError as error:
-            remedy = next((text for start, text in _REMEDIES.items() if error.what.startswith(start)), None)
+            remedy = next((text for kind, text in _REMEDIES.items() if isinstance(error, kind)), None)
             if remedy is None:
                 raise
             raise StateError(error.what, remedy=remedy.format(id=self._settings.id)) from None
