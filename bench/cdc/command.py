@@ -2,6 +2,10 @@
 
 Times are PostgreSQL's commit timestamps. Each applier's rate is measured from its subscription to its last commit, so
 it leaves out the start of the process.
+
+Four pgbench clients first write transactions of four rows, with `fsync=off`. Once they are stamped, each applier fills
+its own replica, with foreign keys. The row-by-row appliers read the same `Transactions` stream, run one prepared
+statement per row, and save no cursor in the database.
 """
 
 import json

@@ -1,4 +1,10 @@
-"""Runs the trials at the requested size and tabulates them."""
+"""`totalorder bench edge`: compares an edge group of real processes on loopback with NATS.
+
+Random members publish 50 evenly spaced events of 200 bytes a second. The group has default settings and drops 10% of
+its datagrams. NATS has one JetStream stream on disk and ordered consumers. It has no loss and does not sync each event,
+and its server's CPU time is excluded. Latency runs from `publish` to the delivery at each member. Bytes are payloads in
+both directions. Every trial is checked for order, missing events and duplicates.
+"""
 
 from collections.abc import Sequence
 from dataclasses import asdict

@@ -1,4 +1,16 @@
-"""Runs the experiments and compares them with the statements in the paper's text."""
+"""`totalorder bench epto`: runs the experiments of the EpTO paper, and compares them with its text.
+
+- EpTO is the paper's algorithms 1 to 4, except that it compares whole places (ADR 35). The edge group holds events for
+  8 rounds, and its membership is not simulated.
+- Rounds last 125 ticks ± 1%. Latencies are drawn independently from a gamma distribution with the mean (157) and
+  deviation (119) of the paper's PlanetLab sample.
+- Parameters that the paper omits are chosen here. The fanout is that of its theorem 2, not raised for loss or churn.
+  The TTL is ceil(2.25 log2 n), doubled for logical clocks. Cyclon has views of 30 and instant shuffles of 5. Figure 3b
+  is the union bound of 3a.
+- Each scenario broadcasts at least 250 events, over 10 rounds per run, or 6 from 2,000 processes on. All processes
+  relay, and 500 are measured. Under churn, a process counts for an event if it is alive from the broadcast until TTL +
+  14 rounds later.
+"""
 
 from collections.abc import Sequence
 from pathlib import Path

@@ -1,22 +1,20 @@
-"""Runs three sites. The part "readers" compares readers at one of them within each phase of the load.
+"""`totalorder bench federation`: compares readers at one of three sites within each phase of the load.
 
-`regions` has the other parts. The near site has its own broker. The two far sites are two domains on a second broker.
+The near site has its own broker. The two far sites are two domains on a second broker. The readers run together through
+proxies with the paper's delays, 100 ± 10 ms between sites and 10 ± 2 ms within one, and must agree on the order. For
+the latency, standby samplers replace the jobs, because two cores cannot carry three.
 """
 
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import closing
-from dataclasses import replace
 from typing import Any
 
 import numpy as np
 
-from totalorder.bench.federation import regions
 from totalorder.bench.federation.merging import merge_rate
-from totalorder.bench.federation.rows import table
 from totalorder.bench.harness.lifecycle import wait_until
 from totalorder.bench.harness.outcome import Outcome, Request, Table, progress
-from totalorder.bench.rates.plan import check_release
 from totalorder.config import Settings
 from totalorder.demo.sites.deployment import TIMEOUT_S, Deployment, deployed, topic_of
 from totalorder.demo.sites.proxy import FAR
@@ -103,22 +101,6 @@ def _stamping_rate(deployment: Deployment, sites: Sequence[str], events: int) ->
 
 
 def run(request: Request) -> Outcome:
-    """Measures the parts that `--only` names, or all."""
-    only = [word.strip() for value in request.flags.get("only") or () for word in value.split(",")]
-    parts = set(replace(request, flags={"only": only}).parts([*regions.PARTS, "regions", "readers"]))
-    if "regions" in parts:
-        parts.update(regions.PARTS)
-    check_release(against := request.flags.get("against"))
-
-    outcome = _compare_readers(request) if "readers" in parts else Outcome(data={}, tables=[])
-    if parts.isdisjoint(regions.PARTS):
-        return outcome
-    results, broken = regions.measure(parts, regions.PLANS[request.size], against)
-    tables = [*outcome.tables, table(results)]
-    return Outcome(data={**outcome.data, "rows": results}, tables=tables, broken=[*outcome.broken, *broken])
-
-
-def _compare_readers(request: Request) -> Outcome:
     """Measures latency with busy and with idle far sites, the traffic to them, and the rate of one and two domains."""
     rate, seconds, burst = request.size.pick(
         smoke=(50, 2.0, 1_000), quick=(1_000, 10.0, 200_000), full=(1_000, 30.0, 1_000_000)

@@ -2,6 +2,8 @@
 
 Timestamp size is computed from the subscriptions, and the traffic between the paper's servers from its protocol.
 Latency and throughput are measured on the real job.
+
+`page` has the method of each figure, and `--out` writes it with the results.
 """
 
 from collections.abc import Callable, Mapping, Sequence

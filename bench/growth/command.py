@@ -2,6 +2,10 @@
 
 There are two seeded series. One adds topics while the subscriptions stay constant. The other adds topic-subscriptions,
 which are (subscriber, topic) pairs, while the topics stay constant, up to the paper's two million (§5.2).
+
+The engine runs with shape 0.349 and `min_subscriptions=1`, and subscriptions are granted 1,000 at a time. "Batch"
+stamps and encodes 2,500 events after a warm-up, and "save" and "read" encode and decode the whole state. The run fails
+if a growth exponent exceeds 0.5 for a cost per event or pair, or 1 for the state.
 """
 
 import csv

@@ -1,12 +1,10 @@
 """A temporary broker with event topics, and the `totalorder` commands that run on it as separate processes."""
 
 import math
-import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from itertools import count
-from pathlib import Path
 from typing import Any
 
 from totalorder import Subscriber
@@ -22,10 +20,7 @@ from totalorder.local.processes import Process, Processes
 EXPORT_PARTITIONS = 12
 DOMAIN = "bench"
 SHORT_JOB = ("--spark", f"spark.driver.extraJavaOptions={SHORT_RUN}")
-SPARING_JOB = ("--trigger-ms", "5000", *SHORT_JOB)
-"""Makes the job leave the cores to live readers, for which no delivery waits for a batch."""
 _START_S, _END_S, _CHECK_S = 600.0, 120.0, 0.01
-_MAIN = "from totalorder.cli.app import main; main()"
 
 
 @contextmanager
@@ -56,27 +51,24 @@ class Deployment:
         )
         self._numbers = count()
 
-    def launch(self, command: str, *flags: str, release: Path | None = None) -> Process:
-        """Starts a command of this release, or of the one that is installed in `release`."""
+    def launch(self, command: str, *flags: str) -> Process:
+        """Starts a command on this domain."""
         arguments = ["--domain", self.domain, "--bootstrap-servers", self.servers, *flags]
         name = f"{command}-{self.domain}-{next(self._numbers)}"
-        if release is None:
-            return self.processes.start_command(name, command, *arguments)
-        path = {"PYTHONPATH": str(release), "PYTHONSAFEPATH": "1"}
-        return self.processes.start_program(name, sys.executable, "-c", _MAIN, command, *arguments, environment=path)
+        return self.processes.start_command(name, command, *arguments)
 
-    def start(self, command: str, ready: str, *flags: str, release: Path | None = None) -> Process:
+    def start(self, command: str, ready: str, *flags: str) -> Process:
         """Launches a command, and returns as soon as it has logged `ready`."""
-        process = self.launch(command, *flags, release=release)
+        process = self.launch(command, *flags)
         # Check often, because an export is measured from this point.
         what, check = f"Starting {command}", self.processes.check
         wait_until(lambda: ready in process.log_text(), what, _START_S, check=check, every_s=_CHECK_S)
         return process
 
-    def start_job(self, *flags: str, release: Path | None = None) -> Process:
+    def start_job(self, *flags: str) -> Process:
         """Starts the sequencer job."""
         state = ("--topics", ",".join(self.topics), "--checkpoint-dir", str(self.processes.folder / "checkpoint"))
-        return self.start("sequence", SEQUENCER_READY, *state, *flags, release=release)
+        return self.start("sequence", SEQUENCER_READY, *state, *flags)
 
     def stop(self, process: Process) -> None:
         """Stops a process gracefully."""

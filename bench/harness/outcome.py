@@ -63,11 +63,6 @@ def write_json(path: Path, data: Mapping[str, Any]) -> Path:
     return write_text(path, json.dumps(data, indent=1))
 
 
-def write_page(out: Path, name: str, data: Mapping[str, Any], page: str) -> list[Path]:
-    """Writes a benchmark's Markdown page and JSON data to `out`."""
-    return [write_json(out / f"{name}.json", data), write_text(out / f"{name}.md", page)]
-
-
 @dataclass(frozen=True, kw_only=True)
 class Outcome:
     """The results of a run.

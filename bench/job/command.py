@@ -2,6 +2,10 @@
 
 The baseline uses Spark's and Kafka's default settings, and the tuned baseline uses the job's settings. All three run in
 alternating trials in one Spark session, with the same JVM, file system and local broker.
+
+The baselines copy four topics in four tasks, and the job has one shard in one task. Values are 200 random bytes, and
+producers and receivers are separate processes. Throughput excludes the first and the last partial batch. The backlog's
+timestamps are spaced as if it were published at 5,000 events/s, so the topics interleave in the order.
 """
 
 import time

@@ -1,4 +1,9 @@
-"""`totalorder bench kernel`: stamps per second on one core, compiled and in plain Python, on the paper's workload."""
+"""`totalorder bench kernel`: stamps per second on one core, compiled and in plain Python, on the paper's workload.
+
+Rates are per second of CPU time, with `min_subscriptions=2`, batches of 10,000 events and a keyframe every 1,024. Plain
+Python checks every group member for every event, whereas the kernel walks a list of the topics that advanced most
+recently. Group sizes exclude the topic itself.
+"""
 
 from collections.abc import Mapping
 

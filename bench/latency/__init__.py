@@ -1,1 +1,1 @@
-"""The benchmark of live delivery: latency, the cost to other consumers, failover and idle cost."""
+"""The benchmark of restarts, and of the job's trigger."""

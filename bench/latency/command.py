@@ -1,249 +1,222 @@
-"""`totalorder bench latency`: compares live delivery with a plain consumer of the same events.
+"""`totalorder bench latency`: restarts the job or a service, and compares `trigger_ms = "auto"` with 0.
 
-The job and a standby sampler run as separate processes, as in production. The method and results are in
-docs/performance/subscriber.md.
+- `restart` stops the job with SIGTERM and launches it again, with no standby sampler. The pause is the longest gap
+  between deliveries to either of two live subscribers. The run fails if they disagree or miss an event.
+- `pace` alternates the two triggers at each restart. A subscriber by stamps warms the job up, is measured and
+  unsubscribes. Then the CPU time of all the job's processes is counted.
+- `resume` restarts live subscribers without a store in turn, and again when the job has been down for a minute, with a
+  standby sampler. It measures from the request to stop until the new process has an event that is newer than it.
 """
 
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass
-from statistics import fmean
+from statistics import median
 from typing import Any
 
 import numpy as np
 import psutil
 
-from totalorder.bench.harness.deployment import SPARING_JOB, Deployment, deployed
+from totalorder import Subscriber
+from totalorder.bench.harness.deployment import Deployment, deployed
 from totalorder.bench.harness.java_producer import JavaProducer
-from totalorder.bench.harness.latency import Receiver, arrivals, delays_of, percentiles_ms
-from totalorder.bench.harness.outcome import Outcome, Request, Size, Table, progress
-from totalorder.bench.harness.readers import receive
+from totalorder.bench.harness.latency import READY_TIMEOUT_S, SENT, Receiver
+from totalorder.bench.harness.lifecycle import wait_until
+from totalorder.bench.harness.outcome import Outcome, Request, Size, Table, cell, progress
+from totalorder.bench.harness.readers import Reading, receive
 from totalorder.bench.harness.usage import cpu_seconds, descendants
-from totalorder.bench.latency import outages
 from totalorder.bench.workload import Floats
 from totalorder.errors import Error
-from totalorder.kafka.factory import CLIENTS, Client
-from totalorder.local.processes import Process
 from totalorder.streaming.standby import READY as SAMPLER_READY
 
-_PARTS = ("delivery", *outages.PARTS)
-_PARTITIONS = 4
-_PLAIN, _LIVE = "plain", ("live-1", "live-2")
-_READERS, _READERS_RATE = (1, 6), 500
+PARTS = ("restart", "pace", "resume")
+_PARTITIONS, _RATE = 4, 50
+_ENDLESS = _RATE * 86_400
+_FIGURES = {
+    "restart": ("Live pause in a restart : time until ready, s", "pause_s", "ready_s"),
+    "resume": ("A service's restart, job down : running, s", "job_down_s", "job_running_s"),
+    "cpu": ("The job's cores, auto : 0", "cores_auto", "cores_0"),
+    "stamps": ("Median latency by stamps, auto : 0, ms", "p50_ms_auto", "p50_ms_0"),
+}
+"""Each figure's label, and the two measurements that it compares."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class LatencyPlan:
-    """The size of a run. Each case is measured for `phase_s` seconds at each rate, `rounds` times."""
+class OutagePlan:
+    """The size of a run. `phase_s` should be a multiple of the interval of "auto"."""
 
-    rates: tuple[int, ...]
-    rounds: int
+    trials: int
     warm_up_s: float
+    settle_s: float
     phase_s: float
-    idle_s: float
+    outage_s: float
 
 
 PLANS = {
-    Size.SMOKE: LatencyPlan(rates=(200,), rounds=1, warm_up_s=1, phase_s=1, idle_s=1),
-    Size.QUICK: LatencyPlan(rates=(200, 2_000), rounds=1, warm_up_s=30, phase_s=8, idle_s=10),
-    Size.FULL: LatencyPlan(rates=(200, 2_000), rounds=2, warm_up_s=120, phase_s=15, idle_s=30),
+    Size.SMOKE: OutagePlan(trials=1, warm_up_s=0, settle_s=0, phase_s=1, outage_s=1),
+    Size.QUICK: OutagePlan(trials=1, warm_up_s=6, settle_s=3, phase_s=9, outage_s=10),
+    Size.FULL: OutagePlan(trials=5, warm_up_s=6, settle_s=3, phase_s=9, outage_s=60),
 }
 
 
 def run(request: Request) -> Outcome:
-    """Runs the parts that `--only` names, or all."""
-    parts = request.parts(_PARTS)
-    outcomes = [_delivery(request.size)] if "delivery" in parts else []
-    if set(parts) & set(outages.PARTS):
-        outcomes.append(outages.run(request.size, parts))
-    return Outcome(
-        data={key: value for each in outcomes for key, value in each.data.items()},
-        tables=[table for each in outcomes for table in each.tables],
-    )
-
-
-def _delivery(size: Size) -> Outcome:
-    """Measures with the job running, while it is killed and restarted, with the standby alone, and with neither."""
-    plan = PLANS[size]
-    progress("Starting a broker, the job and a standby sampler")
+    """Measures the chosen parts in one domain, while a producer publishes without a pause."""
+    parts = request.parts(PARTS)
+    progress("Starting a broker and the job")
     with deployed(_PARTITIONS) as deployment, JavaProducer(deployment.servers) as producer:
-        data = _Phases(plan, deployment, producer).measured()
-    return Outcome(data=data, tables=tables(data))
+        producer.start(deployment.topics, deployment.each, _RATE, _ENDLESS)
+        trials = _Trials(PLANS[request.size], deployment)
+        if "restart" in parts or "pace" in parts:
+            trials.restart_job(compares_pace="pace" in parts)
+        if "resume" in parts:
+            trials.restart_services()
+
+    figures = summary(trials.measured)
+    return Outcome(data={"outages": figures}, tables=[table(figures)])
 
 
-class _Phases:
-    """The phases of one run."""
+class _Service(Receiver):
+    """A process that reads all topics."""
 
-    def __init__(self, plan: LatencyPlan, deployment: Deployment, producer: JavaProducer) -> None:
-        self._plan, self._deployment, self._producer = plan, deployment, producer
-        self._delays: dict[tuple[str, int, str], list[Floats]] = {}
-        """The latencies by case, rate and kind of receiver."""
-        self._cpu: dict[tuple[str, int, str], list[float]] = {}
-        """The share of a core that each receiver took in each phase, by the same keys."""
-        self._receivers: dict[str, Receiver] = {}
-        self._sent = 0
+    def __init__(self, reading: Reading) -> None:
+        super().__init__(receive, reading)
+        self.reading = reading
 
-    def measured(self) -> dict[str, Any]:
-        """Runs all phases and returns the JSON output."""
-        plan = self._plan
-        job = self._deployment.start_job()
-        sampler = self._deployment.start("sample", SAMPLER_READY)
-        for number, client_name in enumerate(CLIENTS[::-1]):
-            with self._receiving(len(_LIVE), client=client_name):
-                self._publish(plan.rates[-1], plan.warm_up_s if number == 0 else plan.phase_s / 4)
-                self._phases(client_name, plan.rates)
-        idle = {"job": self._idle(job), "passive_standby": self._idle(sampler)}
-        self._deployment.stop(job)
-        job = self._deployment.start_job(*SPARING_JOB)
-        for count in _READERS:
-            self._deployment.wait_until_stamped()  # A new Reader starts after the last stamp.
-            with self._receiving(count, "live"):
-                self._publish(_READERS_RATE, plan.phase_s)
-                self._phases(f"readers_{count}", [_READERS_RATE])
-        with self._receiving(len(_LIVE)):
-            pause_s, job = self._restart(job)
-            self._deployment.stop(job)
-            self._phases("standby", plan.rates)
-        idle["active_standby"] = self._idle(sampler)
-        self._deployment.stop(sampler)
-        with self._receiving(0):
-            self._phases("nothing", sorted({*plan.rates, _READERS_RATE}))
-        return summary(self._delays, self._cpu, idle, pause_s)
+    def rows_through(self, time_s: float) -> Floats:
+        """Waits for an event that was sent after `time_s`, and returns all (sent, received) rows."""
+        wait_until(lambda: (self.all_of(0, 0)[:, 0] > time_s).any(), "Receiving a new event", READY_TIMEOUT_S)
+        return self.all_of(0, 0)
 
-    @contextmanager
-    def _receiving(self, count: int, way: str = "subscriber", client: Client = "confluent") -> Iterator[None]:
-        """Starts a plain consumer, and `count` new live receivers."""
-        readings = {f"live-{number + 1}": self._deployment.reading(way, client) for number in range(count)}
-        readings = {_PLAIN: self._deployment.reading("plain"), **readings}
+    def stop(self) -> None:
+        """Lets the process close its subscriber and exit."""
+        self.pipe.close()
+        self._process.join(READY_TIMEOUT_S)
+        if self._process.exitcode != 0:
+            raise Error(f"Service did not stop gracefully: {self.reading.id}", remedy="See its output above")
+
+
+class _Trials:
+    """The trials of one run. `measured` has each measurement's values in the order of the trials."""
+
+    def __init__(self, plan: OutagePlan, deployment: Deployment) -> None:
+        self._plan, self._deployment = plan, deployment
+        self._job = deployment.start_job("--trigger-ms", "auto")
+        self.measured: dict[str, list[float]] = defaultdict(list)
+
+    def _note(self, name: str, value: float) -> None:
+        self.measured[name].append(value)
+        progress(f"{name}: {value:.2f}")
+
+    def restart_job(self, *, compares_pace: bool) -> None:
+        """Restarts the job without a standby sampler. To compare the triggers, each trial has one run of each."""
         with ExitStack() as stack:
-            self._receivers = {name: stack.enter_context(Receiver(receive, one)) for name, one in readings.items()}
-            self._sent = 0
-            yield
+            readings = map(self._deployment.reading, ("plain", "subscriber", "subscriber"))
+            plain, *live = (stack.enter_context(_Service(reading)) for reading in readings)
+            started_s = time.time()
 
-    # --- measurements -------------------------------------------------------------------------------------------------
+            for trigger in (("0", "auto") if compares_pace else ("auto",)) * self._plan.trials:
+                self._restart(trigger, live)
+                if compares_pace:
+                    self._note(f"p50_ms_{trigger}", self._latency_by_stamps_ms())
+                    self._note(f"cores_{trigger}", self._job_cores())
 
-    def _publish(
-        self, rate: int, seconds: float, meanwhile: Callable[[], None] = lambda: None
-    ) -> tuple[float, dict[str, Floats]]:
-        """Publishes events. Returns the start time, and each receiver's rows so far once all have arrived."""
-        started = time.time()
-        self._producer.start(self._deployment.topics, self._deployment.each, rate, round(rate * seconds))
-        meanwhile()
-        self._sent += self._producer.finish().events
-        rows = arrivals(self._receivers, self._sent)
-        if _LIVE[1] in rows and not np.array_equal(rows[_LIVE[0]][:, 0], rows[_LIVE[1]][:, 0]):
-            raise Error("The live subscribers disagree on the order", remedy="Please report this as a bug")
-        return started, rows
+            ended_s = time.time()
+            require_complete([each.rows_through(ended_s + 1) for each in (plain, *live)], started_s, ended_s)
 
-    def _phases(self, case: str, rates: Sequence[int]) -> None:
-        for _ in range(self._plan.rounds):
-            for rate in rates:
-                before = self._receivers_cpu_s()
-                started, rows = self._publish(rate, self._plan.phase_s)
-                after = self._receivers_cpu_s()
-                delays = {name: delays_of(found, started) for name, found in rows.items()}
-                for name, found in delays.items():
-                    key = case, rate, name.partition("-")[0]
-                    self._delays.setdefault(key, []).append(found)
-                    self._cpu.setdefault(key, []).append((after[name] - before[name]) / self._plan.phase_s)
-                medians = ", ".join(f"{name} {percentiles_ms(found)[0]:.1f} ms" for name, found in delays.items())
-                progress(f"{case}, {rate} events/s: {medians}")
+    def _restart(self, trigger: str, live: Sequence[_Service]) -> None:
+        received = [len(service.rows_through(time.time())) for service in live]
+        self._deployment.stop(self._job)
 
-    def _receivers_cpu_s(self) -> dict[str, float]:
-        return {name: _cpu_s([psutil.Process(receiver.pid)]) for name, receiver in self._receivers.items()}
+        launched_s = time.time()
+        self._job = self._deployment.start_job("--trigger-ms", trigger)
+        ready_s = time.time()
 
-    def _restart(self, job: Process) -> tuple[float, Process]:
-        """Kills and restarts the job under load. Returns the longest pause of a live subscriber, and the new job."""
-        progress("Killing and restarting the job")
-        rate, jobs = self._plan.rates[0], []
-        self._publish(rate, self._plan.phase_s / 4)
+        arrivals = [each.rows_through(ready_s)[count - 1 :, 1] for each, count in zip(live, received, strict=True)]
+        self._note("pause_s", max(float(np.diff(times).max()) for times in arrivals))
+        self._note("ready_s", ready_s - launched_s)
 
-        def restart() -> None:
-            time.sleep(2)
-            self._deployment.processes.crash(job)
-            jobs.append(self._deployment.start_job())
+    def _latency_by_stamps_ms(self) -> float:
+        reading = self._deployment.reading("stamps-subscriber")
+        options = {"start_timeout_s": READY_TIMEOUT_S, "save_interval_s": 1, **reading.options}
+        latencies_s: list[float] = []
 
-        started, rows = self._publish(rate, 4 + 3 * self._plan.phase_s, restart)
-        return max(longest_pause_s(rows[name], started) for name in _LIVE), jobs[0]
+        with Subscriber(reading.topics, id=reading.id, **options) as subscriber:
+            from_s = time.time() + self._plan.warm_up_s
 
-    def _idle(self, process: Process) -> float:
-        """Returns the share of a core that a process and its children use while no events arrive."""
-        time.sleep(min(3.0, self._plan.idle_s))
-        family = [psutil.Process(process.pid), *descendants(process.pid)]
-        before, started = _cpu_s(family), time.monotonic()
-        time.sleep(self._plan.idle_s)
-        return (_cpu_s(family) - before) / (time.monotonic() - started)
+            def is_over() -> bool:
+                batch = subscriber.poll_batch(timeout_s=1)
+                now_s = time.time()
+                sent = [SENT.unpack_from(value)[0] for value in batch.value if value]
+                latencies_s.extend(now_s - sent_s for sent_s in sent if sent_s >= from_s)
+                subscriber.ack(batch)
+                return bool(max(sent, default=0) >= from_s + self._plan.phase_s)
 
+            wait_until(is_over, "Receiving events by stamps", READY_TIMEOUT_S, every_s=0)
+            subscriber.unsubscribe(drain=False)
+        return 1_000 * median(latencies_s)
 
-def _cpu_s(family: Iterable[Any]) -> float:
-    return float(sum(cpu_seconds(process) for process in family if process.is_running()))
+    def _job_cores(self) -> float:
+        time.sleep(self._plan.settle_s)
+        before_s, started_s = self._job_cpu_s(), time.monotonic()
+        time.sleep(self._plan.phase_s)
+        return (self._job_cpu_s() - before_s) / (time.monotonic() - started_s)
 
+    def _job_cpu_s(self) -> float:
+        """Returns the CPU time of all the job's processes, including those that have exited and were waited for."""
+        family = [psutil.Process(self._job.pid), *descendants(self._job.pid)]
+        return sum(cpu_seconds(process, children=True) for process in family if process.is_running())
 
-def longest_pause_s(rows: Floats, started: float) -> float:
-    """Returns the longest time between two arrivals, among the (sent, received) rows that were sent since `started`."""
-    return float(np.diff(rows[rows[:, 0] >= started, 1]).max(initial=0.0))
+    def restart_services(self) -> None:
+        """Restarts one service for each trial while the job runs, and again in one outage with a standby sampler."""
+        self._deployment.start("sample", SAMPLER_READY)
+        with ExitStack() as stack:
+            readings = [self._deployment.reading("subscriber") for _ in range(self._plan.trials)]
+            services = [stack.enter_context(_Service(reading)) for reading in readings]
+            services = [self._replace(service, "job_running_s", stack) for service in services]
 
+            self._deployment.stop(self._job)
+            time.sleep(self._plan.outage_s)
+            for service in services:
+                self._replace(service, "job_down_s", stack)
 
-# --- results ----------------------------------------------------------------------------------------------------------
+    def _replace(self, service: _Service, name: str, stack: ExitStack) -> _Service:
+        """Measures from the request to stop until the successor has an event that was sent after its launch."""
+        service.rows_through(time.time())
+        started_s = time.time()
+        service.stop()
 
-_CASES = {
-    "confluent": "job, confluent",
-    "kafka-python": "job, kafka-python",
-    "readers_1": "job every 5 s, one Reader",
-    "readers_6": "job every 5 s, six Readers",
-    "standby": "standby only, confluent",
-    "nothing": "no sampler, no subscribers",
-}
-
-
-def summary(
-    delays: Mapping[tuple[str, int, str], Sequence[Floats]],
-    cpu: Mapping[tuple[str, int, str], Sequence[float]],
-    idle: Mapping[str, float],
-    pause_s: float,
-) -> dict[str, Any]:
-    """Returns the JSON output."""
-    cases: dict[str, dict[str, dict[str, float]]] = {}
-    for (case, rate, kind), found in delays.items():
-        p50, p99 = percentiles_ms(*found)
-        figures = cases.setdefault(case, {}).setdefault(str(rate), {})
-        figures |= {f"{kind}_p50_ms": p50, f"{kind}_p99_ms": p99, f"{kind}_core_share": fmean(cpu[case, rate, kind])}
-    for rates in cases.values():
-        for rate_name, figures in rates.items():
-            figures["plain_slowdown"] = figures["plain_p50_ms"] / cases["nothing"][rate_name]["plain_p50_ms"]
-            if "live_core_share" in figures and figures["plain_core_share"]:
-                figures["cpu_ratio"] = figures["live_core_share"] / figures["plain_core_share"]
-    return {"cases": cases, "longest_pause_s": pause_s, "idle_core_share": dict(idle)}
+        launched_s = time.time()
+        successor = stack.enter_context(_Service(service.reading))
+        rows = successor.rows_through(launched_s)
+        self._note(name, float(rows[rows[:, 0] > launched_s, 1].min()) - started_s)
+        return successor
 
 
-def tables(data: Mapping[str, Any]) -> list[Table]:
-    """Formats the summary as tables."""
-    keys = ("live_p50_ms", "plain_p50_ms", "live_p99_ms", "plain_p99_ms", "plain_slowdown", "cpu_ratio")
-    rows = [
-        (label, rate, *(f"{figures[key]:.1f}" if key in figures else "" for key in keys))
-        for case, label in _CASES.items()
-        for rate, figures in data["cases"].get(case, {}).items()
-    ]
-    idle = [(f"idle CPU, {name.replace('_', ' ')}", f"{share:.1%}") for name, share in data["idle_core_share"].items()]
-    return [
-        Table(
-            title="Latency from publishing to receiving, ms",
-            columns=(
-                "",
-                "events/s",
-                "live p50",
-                "plain p50",
-                "live p99",
-                "plain p99",
-                "plain : alone",
-                "CPU, live : plain",
-            ),
-            rows=rows,
-        ),
-        Table(
-            title="Failover and idle cost",
-            columns=("", ""),
-            rows=[("longest live pause while the job restarts", f"{data['longest_pause_s']:.2f} s"), *idle],
-        ),
-    ]
+def require_complete(received: Sequence[Floats], from_s: float, until_s: float) -> None:
+    """Raises Error unless the later receivers have the first one's events of that time, once each and in one order."""
+    plain, *live = (rows[(from_s <= rows[:, 0]) & (rows[:, 0] < until_s), 0].tolist() for rows in received)
+    if not plain or any(sent != live[0] or sorted(sent) != sorted(plain) for sent in live):
+        raise Error("The live subscribers missed, repeated or reordered events", remedy="Please report this as a bug")
+
+
+def summary(measured: Mapping[str, Sequence[float]]) -> dict[str, dict[str, Any]]:
+    """Returns the medians of each figure's measurements, its ratio in each trial, and the median of those."""
+    figures = {}
+    for name, (_, first, second) in _FIGURES.items():
+        if first in measured:
+            ratios = [one / other for one, other in zip(measured[first], measured[second], strict=True)]
+            medians = {key: median(measured[key]) for key in (first, second)}
+            figures[name] = {**medians, "ratio": median(ratios), "ratios": ratios}
+    return figures
+
+
+def table(figures: Mapping[str, Mapping[str, Any]]) -> Table:
+    """Formats the summary."""
+    rows = []
+    for name, found in figures.items():
+        label, first, second = _FIGURES[name]
+        spread = f"{min(found['ratios']):.2f} to {max(found['ratios']):.2f}"
+        rows.append((label, f"{found[first]:.2f} : {found[second]:.2f}", cell(found["ratio"], 2), spread))
+    return Table(title=f"Restarts and pace at {_RATE} events/s", columns=("", "medians", "ratio", "range"), rows=rows)

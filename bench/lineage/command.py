@@ -3,7 +3,7 @@
 One domain with one subscriber gets three backlogs: a small one, a large one and another small one. Each is ordered,
 delivered, recorded and audited incrementally. Every command has its default settings, and its time includes its start.
 
-The parts `releases` and `steady` run only on request, and have their own modules.
+The part `steady` runs only on request, and has its own module.
 """
 
 import json
@@ -11,12 +11,11 @@ import time
 from collections.abc import Mapping, Sequence
 from contextlib import closing
 from dataclasses import asdict, dataclass
-from pathlib import Path
 from typing import Any
 
 from totalorder.bench.harness.deployment import DOMAIN, Deployment, deployed
 from totalorder.bench.harness.outcome import Outcome, Request, Table, progress
-from totalorder.bench.lineage import backlog, releases, steady, trace
+from totalorder.bench.lineage import backlog, steady
 from totalorder.bench.lineage.usage import CommandUsage
 from totalorder.config import make_settings
 from totalorder.errors import SettingsError
@@ -27,7 +26,7 @@ from totalorder.sinks.session import end_session, start_delta_session
 from totalorder.sinks.settings import load_lineage_settings
 
 CORES = 100
-PARTS = ("backlogs", "releases", "steady")
+PARTS = ("backlogs", "steady")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -50,10 +49,13 @@ class Backlog:
 
 
 def run(request: Request) -> Outcome:
-    """Runs the parts that `--only` names. The default is `releases` with `--against`, and otherwise `backlogs`."""
-    against, config = request.flags.get("against"), request.flags.get("config")
-    parts = request.parts(PARTS) if request.flags.get("only") else ["releases" if against else "backlogs"]
-    _check_flags(parts, against, config)
+    """Runs the parts that `--only` names, or `backlogs`."""
+    parts = request.parts(PARTS) if request.flags.get("only") else ["backlogs"]
+    config = request.flags.get("config")
+    if config is not None:
+        if "steady" not in parts:
+            raise SettingsError("--config applies only to the part steady", remedy="Add --only steady")
+        load_lineage_settings(config, {"tables": "unused"})
 
     data: dict[str, Any] = {}
     shown: list[Table] = []
@@ -61,33 +63,10 @@ def run(request: Request) -> Outcome:
     if "backlogs" in parts:
         data |= _measure_backlogs(events)
         shown += tables(data)
-    if against is not None:
-        progress(f"Ordering and delivering a backlog of {events:,} events")
-        with deployed(backlog.PARTITIONS) as deployment:
-            backlog.subscribe(deployment)
-            backlog.order(deployment, events)
-            trials = request.size.pick(smoke=1, quick=1, full=3)
-            data["releases"] = releases.measure(deployment, against, events=events, trials=trials)
-            data["trace"] = trace.measure(deployment, against, events=events, trials=trials)
-            shown += [releases.table(data["releases"]), trace.table(data["trace"])]
     if "steady" in parts:
         data["steady"] = steady.measure(config, request.size.pick(smoke=10, quick=300, full=1_800))
         shown.append(steady.table(data["steady"]))
     return Outcome(data=data, tables=shown)
-
-
-def _check_flags(parts: Sequence[str], against: Path | None, config: Path | None) -> None:
-    if ("releases" in parts) != (against is not None):
-        raise SettingsError("The part releases and --against need each other", remedy="Give both or neither")
-    if against is not None and not (against / "totalorder" / "sinks").is_dir():
-        raise SettingsError(
-            f"Invalid --against: {against} holds no installed release of totalorder",
-            remedy="Install one there with pip install --no-deps --target DIR",
-        )
-    if config is not None and "steady" not in parts:
-        raise SettingsError("--config applies only to the part steady", remedy="Add --only steady")
-    if config is not None:
-        load_lineage_settings(config, {"tables": "unused"})
 
 
 def _measure_backlogs(large: int) -> dict[str, Any]:

@@ -1,6 +1,5 @@
 """Times a command that runs Spark with a local master, and divides its CPU time between the driver and the tasks."""
 
-import os
 import subprocess
 import sys
 import tempfile
@@ -12,13 +11,12 @@ import psutil
 
 from totalorder.bench.harness.usage import cpu_seconds
 from totalorder.errors import Error
-from totalorder.local.jars import cache_dir
 
 _SAMPLE_S = 1.0
 
 
 class CommandUsage:
-    """Runs `totalorder` with these words, from the directory `release` if one is given. Raises Error if it fails.
+    """Runs `totalorder` with these words. Raises Error if it fails.
 
     Attributes:
         seconds: The elapsed time.
@@ -27,16 +25,14 @@ class CommandUsage:
         driver_mb: The highest sampled resident size of the command's Python process.
     """
 
-    def __init__(self, *words: str, release: Path | None = None) -> None:
+    def __init__(self, *words: str) -> None:
         self.driver_mb = 0.0
         self._all: dict[int, float] = {}
         self._tasks: dict[int, float] = {}
         command, began = [sys.executable, "-P", "-m", "totalorder.cli", *words], time.monotonic()
-        # Both releases use the same jars and class archives.
-        other = {} if release is None else {"PYTHONPATH": str(release.absolute()), "TOTALORDER_CACHE": str(cache_dir())}
         with (
             tempfile.TemporaryFile() as log,
-            subprocess.Popen(command, stdout=log, stderr=log, env=os.environ | other) as process,
+            subprocess.Popen(command, stdout=log, stderr=log) as process,
         ):
             while process.returncode is None:
                 with suppress(psutil.NoSuchProcess, OSError):

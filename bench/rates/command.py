@@ -1,14 +1,42 @@
-"""`totalorder bench rates`: compares each way of reading with a plain consumer (docs/performance/rates.md)."""
+"""`totalorder bench rates`: compares each way of reading with a plain confluent-kafka consumer of the same events.
+
+It fails if an event is missing or repeated. The full run takes hours. `plan` has the sizes and the flags' defaults.
+
+Load. Each number of partitions and each compression gets a new broker and a new job. Kafka's Java producer writes to
+the partitions in rotation. Each event has its own key and a value of 200 bytes. The broker, the job and the producer
+each have a process session, and the readers share another, because Linux's autogroup scheduling divides CPU time by
+session first. In the producer's session, a live reader of 300 partitions has three to four times the plain latency.
+
+Ways. Each reader has its own process, uses only the public API, and takes every value, in batches of up to 1,000.
+- plain: confluent-kafka's `consume`
+- stamps, live: `poll_batch` of a Reader
+- subscriber: `poll_batch` of a live Subscriber, with an `ack` for each batch
+- stamps-subscriber: the same by stamps, with `save_interval_s=1`
+- iterator: a live Subscriber with an `ack` for each event. Its baseline on a backlog is confluent-kafka's `poll`.
+- export: `totalorder export --partitions 12`, and a plain consumer of its committed records
+
+The part `backlog` publishes while the job runs, so that slices and batches are realistic. Subscribers subscribe before
+that, and therefore write receipts. The readers then alternate. CPU time covers all threads of a new process, from
+opening the reader to closing it, with a checksum and the import of kafka-python. "Whole process" adds Python's start
+and all imports. Events per second understate the plain consumer, because librdkafka pauses for a second whenever its
+queue is full. The part `large` does the same once, with incompressible events of 150 kB.
+
+The part `latency` runs one way at a time beside a plain consumer, and raises the rate in steps. It measures from the
+producer's call to delivery. The steps end when the producer sends under 90% of the rate, or when a reader's median over
+the last quarter of a step exceeds 1 s (by stamps, 5 s plus the trigger). A short step cannot show a slowly growing lag,
+so confirm a limit with `--seconds 60`.
+
+The parts `quiet` and `advances` are described in their modules.
+"""
 
 from collections.abc import Mapping, Sequence
 from itertools import product
 from typing import Any
 
 from totalorder.bench.harness.deployment import SHORT_JOB, deployed
-from totalorder.bench.harness.java_producer import JavaProducer
 from totalorder.bench.harness.outcome import Outcome, Request, Size, Table, cell, progress
-from totalorder.bench.rates import advances, backlog, burst, narrow, neighbour, quiet, ramp, releases, sampler, steady
-from totalorder.bench.rates.plan import LIVE_PARTS, PARTS, PLANS, RatesPlan
+from totalorder.bench.rates import advances, backlog, quiet, ramp
+from totalorder.bench.rates.plan import PARTS, PLANS
 
 Columns = Sequence[tuple[str, str, int]]
 """The heading, JSON key and decimals of each column."""
@@ -39,83 +67,15 @@ _ADVANCES: Columns = (
     ("its read ranges", "ranges_us", 2),
     ("live reader", "reader_us", 2),
 )
-_NARROW: Columns = (("kB/s", "kb_per_s", 1), ("cores", "cores", 3), ("p50", "p50_ms", 1), ("p99", "p99_ms", 0))
-_BURST: Columns = (
-    ("release", "release", 0),
-    ("events/s", "published_per_s", 0),
-    ("p50", "p50_ms", 1),
-    ("plain", "plain_p50_ms", 1),
-    ("worst second", "worst_second_ms", 0),
-    (f"seconds above {burst.LATE_MS}", "late_seconds", 0),
-    ("plain", "plain_late_seconds", 0),
-)
-_SUSPENSION: Columns = (("live", "catch_up_s", 2), ("plain", "plain_catch_up_s", 2), ("ratio", "ratio", 2))
-_STEADY: Columns = (
-    ("release", "release", 0),
-    ("events/s", "rate", 0),
-    ("cores", "cores", 3),
-    ("CPU s with the start", "total_cpu_s", 2),
-    ("p50", "p50_ms", 1),
-    ("p99", "p99_ms", 0),
-)
-_RELEASES: Columns = (
-    ("case", "case", 0),
-    ("way", "reading", 0),
-    ("CPU µs", "cpu_us_per_event", 2),
-    ("other", "other_cpu_us_per_event", 2),
-    ("ratio", "cpu_us_per_event_ratio", 2),
-    ("peak MB", "peak_mb", 0),
-    ("other", "other_peak_mb", 0),
-    ("ratio", "peak_mb_ratio", 2),
-)
-_SAMPLER: Columns = (
-    ("sampler", "sampler", 0),
-    ("cores", "cores", 3),
-    ("other", "other_cores", 3),
-    ("ratio", "cores_ratio", 2),
-    ("p50", "p50_ms", 1),
-    ("other", "other_p50_ms", 1),
-    ("ratio", "p50_ms_ratio", 2),
-    ("p99", "p99_ms", 0),
-    ("other", "other_p99_ms", 0),
-    ("ratio", "p99_ms_ratio", 2),
-)
 _QUIET: Columns = (
-    ("service", "service", 0),
     ("own + other events/s", "case", 0),
     ("cores", "cores", 4),
-    ("other", "other_cores", 4),
-    ("ratio", "cores_ratio", 2),
     ("plain", "plain_cores", 4),
     ("requests/s", "requests_per_s", 1),
-    ("other", "other_requests_per_s", 1),
-    ("ratio", "requests_per_s_ratio", 2),
     ("plain", "plain_requests_per_s", 1),
     ("p50", "p50_ms", 1),
-    ("other", "other_p50_ms", 1),
-    ("ratio", "p50_ms_ratio", 2),
     ("plain", "plain_p50_ms", 1),
 )
-_FIFTY: Columns = (
-    ("services", "services", 0),
-    ("p50", "p50_ms", 1),
-    ("p99", "p99_ms", 0),
-    ("plain p50", "plain_p50_ms", 1),
-    ("requests/s each", "requests_per_s", 1),
-    ("cores of all", "cores", 3),
-    ("MB of each", "resident_mb", 0),
-    ("broker's cores", "broker_cores", 3),
-    ("without services", "broker_alone_cores", 3),
-)
-_NEIGHBOUR: Columns = (
-    ("events", "events", 0),
-    ("pause", "pause_s", 2),
-    ("plain", "plain_pause_s", 2),
-    ("other", "other_pause_s", 2),
-    ("plain beside it", "other_plain_pause_s", 2),
-    ("ratio", "pause_s_ratio", 2),
-)
-_LIVE_TRIGGER = ("--trigger-ms", "3000")
 _QUIET_TRIGGER = ("--trigger-ms", "auto")
 
 
@@ -145,46 +105,10 @@ def run(request: Request) -> Outcome:
         with deployed(backlog.LARGE_PARTITIONS) as deployment:
             deployment.start_job(*flags)
             data["large"] = [case | row for row in backlog.measure_large(deployment, plan)]
-    if "narrow" in plan.parts:
-        progress("Starting a broker and the job for topics by key")
-        case = {"partitions": narrow.PARTITIONS, "compression": "none"}
-        with deployed(narrow.PARTITIONS) as deployment:
-            deployment.start_job(*flags, "--topic-by", "key")
-            data["narrow"] = [case | row for row in narrow.measure(deployment, plan)]
-    live_flags = [*_LIVE_TRIGGER, *flags] if plan.trigger_ms is None else flags
-    if not set(LIVE_PARTS).isdisjoint(plan.parts):
-        data |= _measure_live(plan, live_flags)
-    for partitions in plan.partitions if "sampler" in plan.parts else ():
-        progress(f"Starting a broker and the job to measure the samplers: {partitions:,} partitions")
-        data["sampler"] += [{"partitions": partitions} | row for row in sampler.measure(plan, partitions, live_flags)]
-    if "releases" in plan.parts:
-        progress("Starting a broker and the job to compare releases")
-        data["releases"] = [{"partitions": plan.partitions[0]} | row for row in releases.measure(plan, flags)]
-    quiet_flags = [*_QUIET_TRIGGER, *flags] if plan.trigger_ms is None else flags
-    if not {"quiet", "kinds", "fifty", "group"}.isdisjoint(plan.parts):
-        data |= quiet.measure(plan, quiet_flags)
-    if "neighbour" in plan.parts:
-        data["neighbour"] = [neighbour.measure(plan, quiet_flags)]
+    if "quiet" in plan.parts:
+        trigger = _QUIET_TRIGGER if plan.trigger_ms is None else ()
+        data["quiet"] = quiet.measure(plan, [*trigger, *flags])
     return Outcome(data=data, tables=tables(data))
-
-
-def _measure_live(plan: RatesPlan, flags: Sequence[str]) -> dict[str, list[dict[str, Any]]]:
-    """Measures the LIVE_PARTS on one broker and job, with the smallest number of partitions."""
-    progress("Starting a broker and the job for live Subscribers")
-    found, partitions = {}, plan.partitions[0]
-    with deployed(partitions) as deployment, JavaProducer(deployment.servers) as producer:
-        deployment.start_job(*flags)
-        progress("Warming up the producer, the broker and the job")
-        producer.prime(deployment.topics, deployment.each)
-        producer.start(deployment.topics, deployment.each, plan.burst_rate, round(plan.burst_rate * plan.warm_up_s / 2))
-        producer.finish(deployment.processes.check)
-        if "burst" in plan.parts:
-            found["burst"] = burst.measure_bursts(deployment, producer, plan)
-        if "suspension" in plan.parts:
-            found["suspension"] = [burst.measure_suspension(deployment, producer, plan) for _ in range(plan.trials)]
-        if "steady" in plan.parts:
-            found["steady"] = list(steady.measure(deployment, producer, plan))
-    return {part: [{"partitions": partitions} | row for row in rows] for part, rows in found.items()}
 
 
 def tables(data: Mapping[str, Any]) -> list[Table]:
@@ -194,18 +118,8 @@ def tables(data: Mapping[str, Any]) -> list[Table]:
         ("Latency, ms", _STEPS, [row | step for row in data["latency"] for step in row["steps"]]),
         ("Highest rate, events/s", _HIGHEST, data["latency"]),
         ("Backlog of large events, with ratios to plain", _BACKLOG, data.get("large")),
-        ("One key with 10 events/s beside 10,000 events/s: download, CPU and ms", _NARROW, data.get("narrow")),
         ("CPU per advance, µs", _ADVANCES, data.get("advances")),
-        ("Bursts, each with a new live Subscriber, ms", _BURST, data.get("burst")),
-        ("Seconds to catch up after a suspension", _SUSPENSION, data.get("suspension")),
-        ("A live Subscriber at a steady rate: CPU and ms", _STEADY, data.get("steady")),
-        ("A live Subscriber on a backlog and in an outage, beside another release", _RELEASES, data.get("releases")),
-        ("The sampler's process and live latency in ms, beside another release", _SAMPLER, data.get("sampler")),
-        ("A quiet service's CPU, requests and latency in ms, beside another release", _QUIET, data.get("quiet")),
-        ("The same for other kinds of service", _QUIET, data.get("kinds")),
-        ("A service with group_id, beside one without", _QUIET, data.get("group")),
-        ("Many services with 1 event/s beside 500, which agree: latency in ms and cost", _FIFTY, data.get("fifty")),
-        ("The longest pause in seconds when a transaction commits in another topic", _NEIGHBOUR, data.get("neighbour")),
+        ("A quiet service's CPU, requests and latency in ms", _QUIET, data.get("quiet")),
     )
     return [_table(title, columns, rows) for title, columns, rows in parts if rows]
 

@@ -2,16 +2,13 @@
 
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
-from pathlib import Path
 from typing import Any, Literal, Self
 
 from totalorder.bench.harness.outcome import Size
 from totalorder.errors import SettingsError
 from totalorder.kafka.factory import CLIENTS
 
-LIVE_PARTS = ("burst", "suspension", "steady")
-QUIET_PARTS = ("quiet", "kinds", "fifty", "neighbour", "group")
-PARTS = ("backlog", "latency", "large", "narrow", "advances", *LIVE_PARTS, "releases", "sampler", *QUIET_PARTS)
+PARTS = ("backlog", "latency", "large", "advances", "quiet")
 WAYS = ("plain", "stamps", "live", "subscriber", "iterator", "stamps-subscriber", "export")
 COMPRESSIONS = ("lz4", "none")
 SPARSE_PARTITIONS = 100
@@ -24,12 +21,9 @@ _MAX_VALUES = {"partitions": 10_000, "rates": 1_000_000}
 _MAX_TRIGGER_MS = 30_000
 _ONLY_FOR = {
     "rates": ("latency",),
-    "seconds": ("latency", "narrow", *LIVE_PARTS, "releases", "sampler", "quiet", "kinds", "fifty", "group"),
-    "trials": ("backlog", "latency", *LIVE_PARTS, "releases", "sampler", *QUIET_PARTS),
-    "burst_rate": LIVE_PARTS,
-    "against": ("burst", "steady", "releases", "sampler", "quiet", "kinds", "neighbour"),
-    "linger_ms": ("backlog",),
-    **dict.fromkeys(("events", "backlog_rate"), ("backlog", "releases")),
+    "seconds": ("latency", "quiet"),
+    "trials": ("backlog", "latency", "quiet"),
+    **dict.fromkeys(("events", "backlog_rate", "linger_ms"), ("backlog",)),
 }
 
 
@@ -42,17 +36,13 @@ class RatesPlan:
     """The time for which a backlog of the default size and rate is published."""
     large_events: int = 5_600
     advances: int = 1_800_000
-    services: int = 50
-    transaction_events: int = 600_000
     idle_s: float = 11.0
     """The time without events after which a service counts as idle."""
     ramps: int = 1
     """How often the rate is raised for each way. `--trials` sets it too."""
     seconds: float
     trials: int = 5
-    """The number of new processes behind a median. Bursts get twice as many."""
-    burst_rate: int = 20_000
-    against: Path | None = None
+    """The number of new processes for each median."""
     parts: tuple[str, ...] = PARTS
     ways: tuple[str, ...] = WAYS
     partitions: tuple[int, ...] = (4, 300, 1_000)
@@ -73,7 +63,6 @@ class RatesPlan:
                 raise SettingsError(f"--{name.replace('_', '-')} needs the part {parts[0]}", remedy="Add it to --parts")
         if plan.client not in (None, *CLIENTS):
             raise SettingsError(f"Invalid --client: {plan.client!r}", remedy=f"Use one of: {', '.join(CLIENTS)}")
-        check_release(plan.against)
         return plan
 
     def backlog(self, partitions: int) -> tuple[int, int]:
@@ -89,11 +78,8 @@ PLANS = {
         warm_up_s=0.5,
         backlog_s=0.1,
         trials=1,
-        burst_rate=1_000,
         large_events=80,
         advances=20_000,
-        services=3,
-        transaction_events=2_000,
         idle_s=0.5,
         seconds=1,
         rates=(200,),
@@ -101,15 +87,6 @@ PLANS = {
     Size.QUICK: replace(_SMALL, ways=("stamps", "live"), rates=(200, 5_000, 20_000, 50_000)),
     Size.FULL: RatesPlan(warm_up_s=60, backlog_s=40, seconds=10),
 }
-
-
-def check_release(against: Path | None) -> None:
-    """Raises SettingsError if `--against` names a folder without a release that can be compared."""
-    if against is not None and not (against / "totalorder" / "bench" / "harness").is_dir():
-        raise SettingsError(
-            f"Invalid --against: {against} holds no release of totalorder from 0.5.0 on",
-            remedy="Install one there with `pip install --no-deps --target DIR CHECKOUT`",
-        )
 
 
 def _parsed(name: str, value: Any) -> Any:

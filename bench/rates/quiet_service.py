@@ -1,10 +1,8 @@
-"""The README's subscriber, its variants and a plain consumer. Each reports its cost and its events when asked.
+"""The README's subscriber and a plain consumer. Each reports its cost and its events on request.
 
-`services` runs this file with each release's library. It may therefore use only the public API of every release that is
-compared, and nothing of the benchmarks.
+`services` runs this file as a script, so that the plain consumer does not import totalorder.
 """
 
-import asyncio
 import json
 import os
 import socket
@@ -14,7 +12,6 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from functools import partial
 from typing import Any
 
 _SENT = struct.Struct("<d")
@@ -29,36 +26,12 @@ def _handle(event: Any) -> None:
     _arrivals.append((_SENT.unpack_from(event.value)[0], time.time()))
 
 
-def _run(topics: Sequence[str], concurrency: int | None = None, **options: Any) -> None:
+def _run(topics: Sequence[str], **options: Any) -> None:
     import totalorder as to
 
     with to.Subscriber(topics, live=True, initial="earliest", **options) as subscriber:
         _start_reporting()
-        subscriber.run(_handle, concurrency=concurrency, keys=(lambda event: [event.key]) if concurrency else None)
-
-
-def _run_async(topics: Sequence[str], **options: Any) -> None:
-    import totalorder as to
-
-    async def handle(event: Any) -> None:
-        _handle(event)
-
-    async def serve() -> None:
-        async with to.AsyncSubscriber(topics, live=True, initial="earliest", **options) as subscriber:
-            _start_reporting()
-            await subscriber.run(handle)
-
-    asyncio.run(serve())
-
-
-def _read(topics: Sequence[str], **options: Any) -> None:
-    import totalorder as to
-
-    del options["id"], options["start_timeout_s"]
-    with to.Reader(topics, live=True, start="earliest", **options) as reader:
-        _start_reporting()
-        for event in reader:
-            _handle(event)
+        subscriber.run(_handle)
 
 
 def _consume(topics: Sequence[str], bootstrap_servers: str, **_: Any) -> None:
@@ -75,11 +48,6 @@ def _consume(topics: Sequence[str], bootstrap_servers: str, **_: Any) -> None:
 
 KINDS: dict[str, Callable[..., None]] = {
     "run": _run,
-    "asyncio": _run_async,
-    "concurrent": partial(_run, concurrency=8),
-    "standby": partial(_run, standby=True),
-    "group": partial(_run, group_id="service"),
-    "reader": _read,
     "plain": _consume,
 }
 

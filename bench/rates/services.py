@@ -7,7 +7,6 @@ import sys
 from collections.abc import Collection, Sequence
 from contextlib import ExitStack
 from itertools import count
-from pathlib import Path
 from subprocess import PIPE, Popen
 from typing import NamedTuple
 
@@ -32,7 +31,7 @@ class Usage(NamedTuple):
 
 
 class Service:
-    """A process that reads `topics` from their start, with the library in `release`. It is killed with the stack."""
+    """A process that reads `topics` from their start. It is killed with the stack."""
 
     def __init__(
         self,
@@ -42,7 +41,6 @@ class Service:
         topics: Sequence[str],
         *,
         client: str | None = None,
-        release: Path | None = None,
     ) -> None:
         self.name, self.kind, self._check = f"{kind}-{next(_numbers)}", kind, deployment.processes.check
         self._arrivals: list[list[float]] = []
@@ -54,10 +52,8 @@ class Service:
             quiet_service.__file__,
             json.dumps(task | ({"client": client} if client else {})),
         ]
-        path = {} if release is None else {"PYTHONPATH": str(release)}
-        self._process = stack.enter_context(Popen(command, stdin=PIPE, stdout=PIPE, env=os.environ | path))
+        self._process = stack.enter_context(Popen(command, stdin=PIPE, stdout=PIPE))
         stack.callback(self._process.kill)
-        self.pid = self._process.pid
 
     @property
     def arrivals(self) -> Floats:
@@ -92,7 +88,7 @@ def check_agreement(services: Collection[Service], events: int) -> None:
     sent = {service: service.arrivals[:, 0] for service in services}
     ordered = next(times for service, times in sent.items() if service.kind != "plain")
     for service, times in sent.items():
-        has_order = service.kind in ("plain", "concurrent") or np.array_equal(times, ordered)
+        has_order = service.kind == "plain" or np.array_equal(times, ordered)
         if len(times) != events or not np.array_equal(np.sort(times), np.unique(ordered)) or not has_order:
             raise Error(
                 f"Services disagree: {service.name} has other events than the first, or another order",

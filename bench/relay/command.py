@@ -1,4 +1,12 @@
-"""`totalorder bench relay`: runs the measurements and presents them."""
+"""`totalorder bench relay`: the fan-out and failover of relays, on loopback without TLS or compression.
+
+Fan-out: each server sends a batch of 200-byte events to 1,000 clients every 100 ms. CPU time is the server's, including
+the kernel's. nats-server has WebSocket subscribers and no JetStream. All events pass the filters. Latency runs from the
+moment a batch is due, so it includes the clients' time for 1,000 frames. Memory excludes socket buffers.
+
+Failover: Python clients read 10 events/s. They resume from a second relay's memory, or 50 relays form one tree with a
+client at each. The time runs from SIGKILL or SIGSTOP until the last surviving client has the next event.
+"""
 
 import os
 import signal
@@ -8,15 +16,12 @@ from typing import Any
 import uvloop
 
 from totalorder.bench.harness.outcome import Outcome, Request, Size, Table, progress
-from totalorder.bench.relay import failover, fanout, latency
+from totalorder.bench.relay import failover, fanout
 from totalorder.bench.relay.fanout import Server, Trial
-from totalorder.bench.relay.feed import TOPIC
 from totalorder.bench.relay.processes import allow_many_files
 
 _Part = tuple[dict[str, Any], list[Table]]
 _USUAL_BATCH = 10
-_LIVE_CLIENTS = 20
-"""A live client gets a frame for each slice, so a thousand would measure the CPU of the clients' process."""
 
 
 def run(request: Request) -> Outcome:
@@ -25,11 +30,10 @@ def run(request: Request) -> Outcome:
     clients = request.size.pick(smoke=20, quick=1_000, full=1_000)
     data: dict[str, Any] = {"clients": clients, "cpus": len(os.sched_getaffinity(0)), "load": os.getloadavg()[0]}
     tables = []
-    for part in (measure_fanout, measure_failover, measure_latency):
-        if part is not measure_latency or request.size is not Size.SMOKE:
-            values, shown = part(request, clients)
-            data |= values
-            tables += shown
+    for part in (measure_fanout, measure_failover):
+        values, shown = part(request, clients)
+        data |= values
+        tables += shown
     return Outcome(data=data, tables=tables)
 
 
@@ -95,31 +99,6 @@ def measure_failover(request: Request, clients: int) -> _Part:
     return {"resume": [x._asdict() for x in resumes], "relays": relays, "repair": [x._asdict() for x in repairs]}, [
         table
     ]
-
-
-def measure_latency(request: Request, clients: int) -> _Part:
-    """Start a broker and the sequencer job, and compare a relay's clients with a Reader: by stamps, then live."""
-    from totalorder.bench.harness.cluster import Cluster
-
-    progress("Latency on Kafka and Spark")
-    warm_up_s, seconds = request.size.pick(smoke=(0, 1), quick=(15, 10), full=(40, 30))
-    figures, tables = [], []
-    with Cluster([TOPIC]) as cluster, cluster.sequencing(cluster.settings(latency.DOMAIN)):
-        for live, audience in ((False, clients), (True, min(clients, _LIVE_CLIENTS))):
-            warm_up_s = warm_up_s // 4 if live else warm_up_s  # The job and the broker are warm by then.
-            trial = latency.measure(
-                cluster.servers, audience_size=audience, warm_up_s=warm_up_s, seconds=seconds, live=live
-            )
-            found, mode = uvloop.run(trial), "Live latency" if live else "Latency"
-            figures.append({name: {"median": a, "p99": b} for name, (a, b) in found._asdict().items()})
-            labels = ("a Reader", f"{audience:,} clients of a relay", "a client after the Reader, per event")
-            table = Table(
-                title=f"{mode} from the producer in ms, on Kafka and Spark at {latency.EVENTS_PER_S} events/s",
-                columns=("", "median", "p99"),
-                rows=[(label, *(f"{ms:.0f}" for ms in each)) for label, each in zip(labels, found, strict=True)],
-            )
-            tables.append(table)
-    return {"latency_ms": figures[0], "live_latency_ms": figures[1]}, tables
 
 
 def _spread(seconds: list[float]) -> tuple[str, str]:

@@ -18,9 +18,9 @@ from totalorder.relay.server.settings import RelaySettings
 HOST = "127.0.0.1"
 
 
-async def serve_relay(report: Report, feed: Feed, port: int = 0, live: bool = False) -> None:
+async def serve_relay(report: Report, feed: Feed, port: int = 0) -> None:
     """Run a relay, and report its URL. A given port may already be reserved by a socket with SO_REUSEPORT."""
-    settings = RelaySettings(host=HOST, port=port, topics=[TOPIC], reuse_port=port != 0, live=live)
+    settings = RelaySettings(host=HOST, port=port, topics=[TOPIC], reuse_port=port != 0)
     async with Relay(settings, feed) as relay:
         report(relay.url)
         await relay.serve()

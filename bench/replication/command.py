@@ -1,4 +1,10 @@
-"""`totalorder bench replication`: runs the experiments and presents them."""
+"""`totalorder bench replication`: simulates the paper's nine protocols and `relay --replaces` on a virtual clock.
+
+One publishing broker reaches four subscribing brokers through a faulty broker or its replica. A message costs 1 ms in a
+broker and 1 ms on a link, and indexing a publication under a subscription costs the incremental protocol 10 µs. The
+main table has 200 Zipf-distributed subscriptions, and 100 pending and 100 live publications. Failover protocols are not
+charged for publications that are routed to the dead broker.
+"""
 
 from collections.abc import Mapping, Sequence
 from math import isnan

@@ -1,4 +1,11 @@
-"""`totalorder bench scribe`: runs the simulations and presents them."""
+"""`totalorder bench scribe`: simulates Scribe's trees with the relay's routing code.
+
+The simulation is seeded, and has no failures, queueing or bandwidth limits. The network is a transit-stub topology with
+5,050 routers: 10 transit domains of 5 routers, each router with 10 stub domains of 10. Routers lie on a plane, a link's
+delay is its length, and packets take the shortest path. Each node attaches to a random router by a link of about 1 ms.
+There are 1,500 random groups with Zipf sizes from 100,000 down to 11. Each root sends one message along its tree, and
+one by IP multicast. Routing tables are filled directly, because joins would take hours.
+"""
 
 from collections.abc import Mapping
 from math import ceil, log

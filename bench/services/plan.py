@@ -6,7 +6,6 @@ from pathlib import Path
 from typing import Any, Self
 
 from totalorder.bench.harness.outcome import Size
-from totalorder.bench.rates.plan import check_release
 from totalorder.bench.services.task import Service
 from totalorder.errors import SettingsError
 
@@ -39,7 +38,7 @@ class Row:
 
 Figures = dict[str, float]
 Measured = tuple[Row, dict[str, list[Figures]]]
-"""A row with the trials of "this" release, of its "baseline" and of the "other" release."""
+"""A row with the trials of the service, as "this", and of its "baseline"."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -57,28 +56,24 @@ class ServicesPlan:
     events: int
     batch_size: int = 100
     only: tuple[str, ...] = ()
-    against: Path | None = None
     profile: Path | None = None
 
     def narrowed(self, flags: Mapping[str, Any]) -> Self:
         """Applies the flags that were given. Raises SettingsError for an invalid one."""
         only = tuple(word.strip() for value in flags.get("only") or () for word in value.split(","))
         plan = replace(self, **{**flags, "only": only})
-        check_release(plan.against)
 
         known = dict.fromkeys(name for row in _rows(plan) for name in (row.part, row.name))
         for name in only:
             if name not in known:
                 raise SettingsError(f"Invalid --only: {name!r}", remedy=f"Choose from: {', '.join(known)}")
-        if plan.against is None and any(row.part == "releases" for row in plan.rows()):
-            raise SettingsError("The part releases needs another release", remedy="Add --against DIR")
         return plan
 
     def rows(self) -> list[Row]:
         """Returns the rows to measure."""
         if self.only:
             return [row for row in _rows(self) if row.name in self.only or row.part in self.only]
-        return [row for row in _rows(self) if row.part != "releases" or self.against is not None]
+        return _rows(self)
 
 
 PLANS = {
@@ -89,7 +84,7 @@ PLANS = {
 
 
 def _rows(plan: ServicesPlan) -> list[Row]:
-    return [*_release_rows(), *_backlog_rows(plan.batch_size), *_live_rows(plan), *_bank_rows(), *_restart_rows()]
+    return [*_backlog_rows(plan.batch_size), *_live_rows(plan), *_bank_rows(), *_restart_rows()]
 
 
 def _backlog_rows(batch_size: int) -> list[Row]:
@@ -181,18 +176,4 @@ def _bank_rows() -> list[Row]:
     return [
         Row(name="bank-http", title="The bank, posted by 64 clients, payments/s", **bank),
         Row(name="bank-burst", title="The bank, published to Kafka, payments/s", **bank),
-    ]
-
-
-def _release_rows() -> list[Row]:
-    """Their baseline is the other release."""
-
-    def row(name: str, title: str, figure: str, way: str) -> Row:
-        return Row(name=name, part="releases", title=title, figure=figure, service=Service(way=way), must=1.1, goal=1)
-
-    return [
-        row("quiet", "CPU of a quiet service, now and before, ms per s", "cpu_ms_per_s", "run"),
-        row("poll-batch", "CPU of poll_batch, now and before, µs per event", "cpu_us_per_event", "poll_batch"),
-        row("memory-poll-batch", "Peak memory of poll_batch, now and before, MB", "peak_mb", "poll_batch"),
-        row("memory-run", "Peak memory of run, now and before, MB", "peak_mb", "run"),
     ]

@@ -1,7 +1,6 @@
 """Runs a task in a new process, and checks that its report has no gap."""
 
 import json
-import os
 import select
 import signal
 import sys
@@ -9,7 +8,6 @@ import time
 from collections.abc import Sequence
 from contextlib import ExitStack
 from dataclasses import asdict, dataclass, replace
-from pathlib import Path
 from subprocess import PIPE, Popen
 from typing import Any
 
@@ -21,11 +19,7 @@ from totalorder.bench.workload import Floats, Ints
 from totalorder.errors import Error
 
 _TIMEOUT_S, _CHECK_S, _TURN_S = 600.0, 0.2, 0.1
-_MAIN = (
-    "import sys, totalorder.bench; totalorder.bench.__path__.insert(0, sys.argv[1]); "
-    "from totalorder.bench.services.program import main; main()"
-)
-"""Runs this release's program, whichever release the library is from."""
+_MAIN = "from totalorder.bench.services.program import main; main()"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -70,13 +64,12 @@ class Report:
 
 
 class ServiceProcess:
-    """A process with the library in `release`, or this one. It is ready once created, and is killed with the stack."""
+    """The process of a trial. It is ready once created, and is killed with the stack."""
 
-    def __init__(self, stack: ExitStack, task: Task, release: Path | None, check: Check) -> None:
+    def __init__(self, stack: ExitStack, task: Task, check: Check) -> None:
         self._task, self._check = task, check
-        command = [sys.executable, "-P", "-c", _MAIN, str(Path(__file__).parents[1])]
-        path = {} if release is None else {"PYTHONPATH": str(release)}
-        self._process = stack.enter_context(Popen(command, bufsize=0, stdin=PIPE, stdout=PIPE, env=os.environ | path))
+        command = [sys.executable, "-P", "-c", _MAIN]
+        self._process = stack.enter_context(Popen(command, bufsize=0, stdin=PIPE, stdout=PIPE))
         stack.callback(self._process.kill)
 
         assert self._process.stdin is not None

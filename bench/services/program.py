@@ -1,7 +1,4 @@
-"""The process of a service or a baseline. It prints one line when it is ready, and one with its report.
-
-It can run with the library of another release, so it and its imports use no other part of the benchmarks.
-"""
+"""The process of a service or a baseline. It prints one line when it is ready, and one with its report."""
 
 import cProfile
 import json

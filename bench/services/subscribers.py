@@ -1,7 +1,6 @@
-"""The services, as the manual teaches them. They use only the public API of every release that is compared."""
+"""The services, as the manual teaches them. They use only the public API."""
 
 import asyncio
-import inspect
 from contextlib import ExitStack
 from typing import Any
 
@@ -61,11 +60,10 @@ async def _serve_async(task: Task, meter: Meter, handler: Any, options: dict[str
 
 
 def _run_options(task: Task) -> dict[str, Any]:
-    """A release without `batch_size` commits each event by itself."""
     service, options = task.service, dict[str, Any]()
     if service.concurrency is not None:
         options |= {"concurrency": service.concurrency, "keys": _accounts}
-    if service.batch_size is not None and "batch_size" in inspect.signature(to.Subscriber.run).parameters:
+    if service.batch_size is not None:
         options["batch_size"] = service.batch_size
     return options
 

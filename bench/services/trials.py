@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from itertools import groupby, islice
 from operator import itemgetter
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 
@@ -35,18 +35,6 @@ _SUBSCRIBING_AT_ONCE = 12
 _ENDLESS = 10**9
 
 
-class Runner(NamedTuple):
-    """A service with the library of this release, or of the other."""
-
-    service: Service
-    is_other: bool = False
-
-    @property
-    def name(self) -> str:
-        """A name that can be part of an id or a file name."""
-        return self.service.name + "-other" * self.is_other
-
-
 class Trials:
     """Each method measures the rows of one part, and yields each as soon as its trials are done."""
 
@@ -61,9 +49,9 @@ class Trials:
     def backlog(self, rows: Sequence[Row]) -> Iterator[Measured]:
         """Every trial reads the same stamped backlog from its start, for a fixed time."""
         plan, deployment = self._plan, self._deployment
-        runners = {runner for row in rows for runner in self._runners(row).values() if not runner.service.is_baseline}
+        services = {service for row in rows for service in self._roles(row).values() if not service.is_baseline}
         # Events from before a subscription would cost no receipts.
-        self._subscribe([f"backlog-{runner.name}-{trial}" for runner in runners for trial in range(plan.trials)])
+        self._subscribe([f"backlog-{service.name}-{trial}" for service in services for trial in range(plan.trials)])
 
         progress(f"Publishing a backlog of {plan.events:,} events")
         offsets, first = self._ends(), self._published
@@ -77,49 +65,49 @@ class Trials:
         for row in rows:
             found = defaultdict(list)
             for trial, pairs in groupby(self._alternating([row]), itemgetter(0)):
-                own = [runner for _, runner in pairs]
+                own = [service for _, service in pairs]
                 # A broker would go on with a stopped process's transaction, and a database waits.
-                for together in [[runner] for runner in own] if row.service.store == "kafka" else [own]:
-                    for runner, figures in self._backlog_trial(together, trial, offsets, order):
-                        found[runner].append(figures)
-            yield row, {role: found[runner] for role, runner in self._runners(row).items()}
+                for together in [[service] for service in own] if row.service.store == "kafka" else [own]:
+                    for service, figures in self._backlog_trial(together, trial, offsets, order):
+                        found[service].append(figures)
+            yield row, {role: found[service] for role, service in self._roles(row).items()}
 
     def _backlog_trial(
-        self, runners: Sequence[Runner], trial: int, offsets: Mapping[str, int], order: Ints
-    ) -> Iterator[tuple[Runner, Figures]]:
-        """The runners take turns. Each gets the plan's seconds in all."""
-        plan, ids = self._plan, [f"backlog-{runner.name}-{trial}" for runner in runners]
-        addresses = [self.stores.create(runner.service) for runner in runners]
+        self, services: Sequence[Service], trial: int, offsets: Mapping[str, int], order: Ints
+    ) -> Iterator[tuple[Service, Figures]]:
+        """The services take turns. Each gets the plan's seconds in all."""
+        plan, ids = self._plan, [f"backlog-{service.name}-{trial}" for service in services]
+        addresses = [self.stores.create(service) for service in services]
         # A service makes its first saves within two seconds. With Kafka as the output, the backlog would run out.
-        warm_up_s = plan.warm_up_s * (_SHORT_WARM_UP if runners[0].service.store == "kafka" else 2 / 3)
-        task: dict[str, Any] = {"events": plan.events, "offsets": offsets, "takes_turns": len(runners) > 1}
-        task |= {"warm_up_s": warm_up_s, "seconds": plan.seconds * len(runners)}
+        warm_up_s = plan.warm_up_s * (_SHORT_WARM_UP if services[0].store == "kafka" else 2 / 3)
+        task: dict[str, Any] = {"events": plan.events, "offsets": offsets, "takes_turns": len(services) > 1}
+        task |= {"warm_up_s": warm_up_s, "seconds": plan.seconds * len(services)}
         with ExitStack() as stack:
             processes = [
-                self._start(stack, runner, id=id_, address=address, **task)
-                for runner, id_, address in zip(runners, ids, addresses, strict=True)
+                self._start(stack, service, id=id_, address=address, **task)
+                for service, id_, address in zip(services, ids, addresses, strict=True)
             ]
-            reports = reports_by_turns(processes, self._check) if len(runners) > 1 else [processes[0].report()]
+            reports = reports_by_turns(processes, self._check) if len(services) > 1 else [processes[0].report()]
 
-        for runner, id_, address, report in zip(runners, ids, addresses, reports, strict=True):
-            applied = self._applied(runner, address, report.numbers, order)
-            self.stores.check(runner.service, address, applied)
-            yield runner, _shown(id_, report.figures(applied))
+        for service, id_, address, report in zip(services, ids, addresses, reports, strict=True):
+            applied = self._applied(service, address, report.numbers, order)
+            self.stores.check(service, address, applied)
+            yield service, _shown(id_, report.figures(applied))
 
-    def _applied(self, runner: Runner, address: str, handled: Ints, order: Ints) -> list[int]:
+    def _applied(self, service: Service, address: str, handled: Ints, order: Ints) -> list[int]:
         """Returns the events that must have taken effect, in order. Raises Error if a service handled the wrong ones.
 
         A service applies the first events of the total order. One with concurrency stops at different places in it
         for different accounts, so it must have every event up to the last one of each account.
         """
-        if runner.service.is_baseline:
+        if service.is_baseline:
             applied = handled.tolist()
-        elif runner.service.concurrency is None:
+        elif service.concurrency is None:
             applied = order[: len(handled)].tolist()
         else:
-            applied = leading_to(self.stores.accounts(runner.service, address), order.tolist())
+            applied = leading_to(self.stores.accounts(service, address), order.tolist())
         if not np.isin(applied, handled).all():
-            raise Error(f"Events missing: {runner.name} skipped some", remedy="Please report this as a bug")
+            raise Error(f"Events missing: {service.name} skipped some", remedy="Please report this as a bug")
         return list(applied)
 
     def live(self, rows: Sequence[Row]) -> Iterator[Measured]:
@@ -129,19 +117,20 @@ class Trials:
             if not self._published:
                 progress("Warming up the producer, the broker and the job")
                 self._publish(round(rate * self._plan.warm_up_s), rate)
-            for trial, runner in self._alternating(group):
-                id_ = f"live{rate}-{runner.name}-{trial}"
-                found[runner].append(_shown(id_, self._live_trial(runner, id_, rate)))
+            for trial, service in self._alternating(group):
+                id_ = f"live{rate}-{service.name}-{trial}"
+                found[service].append(_shown(id_, self._live_trial(service, id_, rate)))
             for row in group:
-                yield row, {role: found[runner] for role, runner in self._runners(row).items()}
+                yield row, {role: found[service] for role, service in self._roles(row).items()}
 
-    def _live_trial(self, runner: Runner, id_: str, rate: int) -> Figures:
-        plan, service, first = self._plan, runner.service, self._published
+    def _live_trial(self, service: Service, id_: str, rate: int) -> Figures:
+        plan = self._plan
+        first = self._published
         warm_up_s = plan.warm_up_s * (1 if service.store is None else _SHORT_WARM_UP)
         events, address = round(rate * (warm_up_s + plan.seconds)), self.stores.create(service)
         sizes = {"events": events, "seconds": plan.seconds + _SPARE_S, "warm_up_s": warm_up_s}
         with ExitStack() as stack:
-            process = self._start(stack, runner, id=id_, offsets=self._ends(), address=address, **sizes)
+            process = self._start(stack, service, id=id_, offsets=self._ends(), address=address, **sizes)
             self._publish(events, rate)
             report = process.report()
 
@@ -157,56 +146,51 @@ class Trials:
     def restart(self, rows: Sequence[Row]) -> Iterator[Measured]:
         """The events never pause. Each service keeps its id, and is down while the others take their trials."""
         deployment, plan = self._deployment, self._plan
-        runners = [runner for row in rows for runner in self._runners(row).values()]
-        self._subscribe([f"restart-{runner.name}" for runner in runners])
+        services = [service for row in rows for service in self._roles(row).values()]
+        self._subscribe([f"restart-{service.name}" for service in services])
 
-        found, handled = defaultdict(list), defaultdict[Runner, list[int]](list)
+        found, handled = defaultdict(list), defaultdict[Service, list[int]](list)
         with JavaProducer(deployment.servers) as producer:
             producer.start(deployment.topics, 1, len(deployment.topics), len(deployment.topics))
             producer.finish(self._check)
             producer.start(deployment.topics, 1, RESTART_RATE, _ENDLESS)
-            stopped_at = dict.fromkeys(runners, time.monotonic())
-            for runner in runners * plan.trials:
-                time.sleep(max(0.0, stopped_at[runner] + plan.stopped_s - time.monotonic()))
-                id_ = f"restart-{runner.name}"
-                report = self._run(runner, id=id_, events=_ENDLESS, caught_up_s=_CAUGHT_UP_S)
-                stopped_at[runner] = time.monotonic()
+            stopped_at = dict.fromkeys(services, time.monotonic())
+            for service in services * plan.trials:
+                time.sleep(max(0.0, stopped_at[service] + plan.stopped_s - time.monotonic()))
+                id_ = f"restart-{service.name}"
+                report = self._run(service, id=id_, events=_ENDLESS, caught_up_s=_CAUGHT_UP_S)
+                stopped_at[service] = time.monotonic()
 
-                handled[runner] += report.numbers.tolist()
-                check_no_gap(id_, np.array(list(dict.fromkeys(handled[runner]))), len(deployment.topics), 0)
-                found[runner].append(_shown(id_, report.figures()))
+                handled[service] += report.numbers.tolist()
+                check_no_gap(id_, np.array(list(dict.fromkeys(handled[service]))), len(deployment.topics), 0)
+                found[service].append(_shown(id_, report.figures()))
 
         arriving: list[Figures] = [{"events_per_s": RESTART_RATE}] * plan.trials
         for row in rows:
-            yield row, {role: found[runner] for role, runner in self._runners(row).items()} | {"baseline": arriving}
+            yield row, {role: found[service] for role, service in self._roles(row).items()} | {"baseline": arriving}
 
-    def _runners(self, row: Row) -> dict[str, Runner]:
-        runners = {"this": Runner(row.service)}
-        if row.baseline is not None:
-            runners["baseline"] = Runner(row.baseline)
-        if self._plan.against is not None:
-            runners["other"] = Runner(row.service, is_other=True)
-        return runners
+    def _roles(self, row: Row) -> dict[str, Service]:
+        return {"this": row.service} | ({} if row.baseline is None else {"baseline": row.baseline})
 
-    def _alternating(self, rows: Sequence[Row]) -> Iterator[tuple[int, Runner]]:
+    def _alternating(self, rows: Sequence[Row]) -> Iterator[tuple[int, Service]]:
         """Reverses the order in every other trial, so that a change in the machine's speed affects all alike."""
-        runners = list(dict.fromkeys(runner for row in rows for runner in self._runners(row).values()))
+        services = list(dict.fromkeys(service for row in rows for service in self._roles(row).values()))
         for trial in range(self._plan.trials):
-            for runner in runners[:: -1 if trial % 2 else 1]:
-                yield trial, runner
+            for service in services[:: -1 if trial % 2 else 1]:
+                yield trial, service
 
-    def _start(self, stack: ExitStack, runner: Runner, **fields: Any) -> ServiceProcess:
+    def _start(self, stack: ExitStack, service: Service, **fields: Any) -> ServiceProcess:
         deployment, plan = self._deployment, self._plan
         fields = {"seconds": plan.seconds, **fields}
         if plan.profile is not None:
             fields["profile"] = str(plan.profile / f"{fields['id']}.prof")
         where: dict[str, Any] = {"servers": deployment.servers, "domain": deployment.domain}
-        task = Task(service=runner.service, topics=deployment.topics, **where, **fields)
-        return ServiceProcess(stack, task, plan.against if runner.is_other else None, self._check)
+        task = Task(service=service, topics=deployment.topics, **where, **fields)
+        return ServiceProcess(stack, task, self._check)
 
-    def _run(self, runner: Runner, **fields: Any) -> Report:
+    def _run(self, service: Service, **fields: Any) -> Report:
         with ExitStack() as stack:
-            return self._start(stack, runner, **fields).report()
+            return self._start(stack, service, **fields).report()
 
     def _subscribe(self, ids: Sequence[str]) -> None:
         with ThreadPoolExecutor(_SUBSCRIBING_AT_ONCE) as pool:

@@ -3,6 +3,16 @@
 Every shard count must produce the same stamps. Throughput is measured in alternating trials, in which the executors,
 the broker and Spark's driver share this machine's cores. The CPU time of a reader and of a shard is also measured in
 isolation, and a model uses it to predict the throughput on more cores.
+
+The executors are two single-core processes. The workload has 1,000 keyed topics (shape 0.349) and 500 subscribers of
+ten topics each. Every shard decodes, merges and counts all events, and more shards do not reduce that cost. Its Python
+part is the CPU time of a shard that owns almost no topics. Its JVM part is that of a whole stateful task, which is
+mostly Spark's set-up, so it falls as batches grow.
+
+The model has four CPU times per event: a to count it in every shard (0.57 µs on the two-core machine), b to stamp it in
+one of the K shards (3.37), r to read it (1.49) and s to send it to one shard (0.15). Its upper bound is 1/(a + b/K)
+events per second. The corrected estimate is fitted to one shard's task time and the time outside it. With C cores and
+batches of B events, an event there took 1.83 * (a + b/K + (r + sK)/C) + 467 ms / B.
 """
 
 from collections.abc import Mapping, Sequence

@@ -1,4 +1,15 @@
-"""Runs the simulations and compares them with the statements in the paper's text."""
+"""`totalorder bench sites`: simulates the paper's figures 9 to 14, for its chain of topic managers and for the merge.
+
+Links take 100 ± 10 ms between sites and 10 ± 2 ms within one. The paper leaves the rest open:
+- Each of five servers has 200 consecutive topics of 1,000, and each site has 200 clients. A site's most popular topics
+  are its own server's, in order. All other topics follow in an order drawn at random for that site.
+- A request costs 0.5 ms at each server that it visits, plus 0.015 ms for each topic manager there. These values are
+  fitted to the paper's peak. The merge pays the same for the one server that an event visits.
+- Clients wait for each response before they send again, which bounds the latency of an overloaded system.
+- Delivery runs from the publisher to one random subscriber. For the chain it is a lower bound, because no event waits
+  for an earlier one. For the merge it includes sampling every 5 ms and heartbeats every 200 ms. Both push their
+  messages, whereas Kafka's clients fetch.
+"""
 
 from collections.abc import Callable
 from functools import cache

@@ -5,7 +5,6 @@ import struct
 import subprocess
 import sys
 from dataclasses import replace
-from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import Mock
 
@@ -20,7 +19,7 @@ from totalorder.bench.harness.latency import Receiver
 from totalorder.bench.harness.outcome import Size
 from totalorder.bench.harness.readers import Reading, receive
 from totalorder.bench.harness.worker import Worker
-from totalorder.bench.rates import advances, backlog, burst, ramp
+from totalorder.bench.rates import advances, backlog, ramp
 from totalorder.bench.rates.backlog import LARGE_PARTITIONS, measure_large
 from totalorder.bench.rates.command import tables
 from totalorder.bench.rates.cost import Cost, Tally, read_backlog
@@ -58,7 +57,6 @@ def test_an_invalid_trigger_is_named(given):
         {"partitions": "9" * 5_000},
         {"ways": "fast"},
         {"client": "java"},
-        {"against": Path("nowhere"), "parts": "steady"},
         {"events": 5, "parts": "latency"},
     ],
 )
@@ -101,20 +99,6 @@ def test_the_highest_rates_exclude_steps_that_any_stage_could_not_sustain():
     steps = [step(1, 0.044), step(2, 0.046), step(3, late_end), step(4, 2, plain_s=2), step(5, 0.01, reached=0.5)]
     assert [one["behind"] for one in steps] == [None, None, "reader", "plain", "producer"]
     assert ramp.highest(steps) == {"highest_rate": 2, "highest_rate_within_bound": 1}
-
-
-@pytest.mark.parametrize(("late", "stayed_live"), [(2, True), (3, False)])
-def test_a_burst_fails_with_more_than_two_late_seconds(late, stayed_live):
-    sent = np.arange(0, 10, 0.125)
-    rows, plain = (np.column_stack((sent, sent + delays)) for delays in (np.where(sent < late, 0.3, 0.1), 0.01))
-    found = burst.burst_figures(rows, plain)
-    assert (found["late_seconds"], found["plain_late_seconds"], found["stayed_live"]) == (late, 0, stayed_live)
-
-
-def test_a_reader_has_caught_up_only_when_no_partition_is_behind():
-    rows = np.array([(0, 0.1), (6.9, 7), (1, 8), (7.9, 8), (9, 9.1)])
-    assert burst.catch_up_s(rows, 6) == 2
-    assert burst.catch_up_s(rows[:3], 6) == 2
 
 
 def test_the_iterator_is_compared_with_poll_and_the_rest_with_consume():

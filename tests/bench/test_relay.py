@@ -3,8 +3,6 @@
 import asyncio
 import json
 import signal
-import subprocess
-import sys
 import time
 from contextlib import aclosing
 
@@ -84,19 +82,3 @@ def test_a_stalled_root_delays_the_clients_of_other_relays_until_they_give_up_on
     (repair,) = asyncio.run(failover.repair(4, [("root", signal.SIGSTOP)]))
     assert (repair.fault, repair.children) == ("root stalls", 3)
     assert repair.seconds > 1
-
-
-@pytest.mark.long
-@pytest.mark.broker
-@pytest.mark.spark
-@pytest.mark.timeout(900)
-def test_latency_on_kafka_and_spark():
-    # In a process of its own, because it starts and stops a Spark session.
-    program = (
-        "import json; from totalorder.bench.harness.outcome import *; from totalorder.bench.relay import command;"
-        "print(json.dumps(command.measure_latency(Request(size=Size.SMOKE, out=Path()), 5)[0]))"
-    )
-    output = subprocess.run([sys.executable, "-c", program], stdout=subprocess.PIPE, check=True).stdout
-    data = json.loads(output.splitlines()[-1])
-    for found in (data["latency_ms"], data["live_latency_ms"]):
-        assert all(0 < found[name]["median"] <= found[name]["p99"] for name in ("reader", "relay"))

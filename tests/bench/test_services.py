@@ -29,12 +29,9 @@ def test_only_takes_rows_and_parts():
     assert {row.part for row in rows()} == {"backlog", "live", "bank", "restart"}
 
 
-@pytest.mark.parametrize(
-    ("only", "message"), [("mysql", "Invalid --only: 'mysql'"), ("quiet", "needs another release")]
-)
-def test_a_row_that_cannot_be_measured_is_refused(only, message):
-    with pytest.raises(SettingsError, match=message):
-        rows(only=[only])
+def test_an_unknown_row_is_refused():
+    with pytest.raises(SettingsError, match="Invalid --only: 'mysql'"):
+        rows(only=["mysql"])
 
 
 @pytest.mark.parametrize(("name", "holds"), [("postgresql", False), ("kafka", True), ("cpu", True)])

@@ -6,11 +6,9 @@ import numpy as np
 import pytest
 
 from totalorder.bench.federation.merging import merge_rate
-from totalorder.bench.federation.rows import Row, cells, result_of
 from totalorder.bench.sites.chain import routes_of, run_chain
 from totalorder.bench.sites.deployment import TOPICS, Population, server_of
 from totalorder.bench.sites.merge import delivery_times, run_merge, slice_times
-from totalorder.cli.app import main
 from totalorder.demo.sites.run import AIRPORTS, judge, judge_loss
 from totalorder.sites.core.items import Item
 from totalorder.sites.core.merge import Merge
@@ -69,18 +67,3 @@ def test_the_demo_fails_if_one_airport_differs(last, is_ok):
 def test_the_demo_fails_if_the_survivors_differ_or_lack_an_event(one, other, is_ok):
     received = {f"{kind}-{at}": [(0, 1.0)] for kind in ("plain", "federation") for at in AIRPORTS}
     assert replace(judge(received, 1), loss=judge_loss([one, other], 2)).ok == is_ok
-
-
-def test_a_row_compares_each_trial_with_its_own_baseline():
-    row, trials = Row("name", "title", "ms", 1.5, 1), [{"ms": ms} for ms in (10, 40, 90)]
-    assert cells(result_of(row, trials, [{"ms": ms} for ms in (5, 40, 30)]))[3:7] == ["2.00", "1.5", "1.0", "MISSED"]
-    assert result_of(row, trials)["holds"] is None
-
-
-@pytest.mark.parametrize("flag", ["--only=payment,nothing", "--against=nowhere"])
-def test_bench_federation_refuses_a_bad_flag_before_it_starts(flag, capsys, monkeypatch):
-    monkeypatch.setattr("signal.signal", lambda *_: None)
-    with pytest.raises(SystemExit) as end:
-        main(["bench", "federation", flag])
-    assert end.value.code == 2
-    assert flag.partition("=")[0] in capsys.readouterr().err

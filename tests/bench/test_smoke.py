@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from totalorder.cli.bench import _BENCHMARKS, _WRITING
+from totalorder.cli.bench import _BENCHMARKS
 
 ELSEWHERE = ("kernel", "bytes", "growth", "rates", "edge", "epto", "replication", "replicas")
 """`make bench-smoke` runs the first three. Each of the others has such a run in its own test file."""
@@ -16,7 +16,7 @@ pytestmark = [pytest.mark.long, pytest.mark.spark, pytest.mark.timeout(1500)]
 
 @pytest.mark.parametrize("name", [name for name in _BENCHMARKS if name not in ELSEWHERE])
 def test_benchmark_runs(name, tmp_path):
-    out = ["--out", str(tmp_path)] if name in _WRITING else []
+    out = ["--out", str(tmp_path)] if "out" in _BENCHMARKS[name].options else []
     command = [sys.executable, "-m", "totalorder.cli", "bench", name, "--smoke", "--json", *out]
 
     done = subprocess.run(command, capture_output=True, text=True, check=False)

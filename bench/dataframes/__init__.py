@@ -1,1 +1,0 @@
-"""`totalorder bench dataframes`: times the DataFrame source."""

@@ -1,1 +1,0 @@
-"""The part of an installation that `bench job --beside` of another release runs."""

@@ -1,1 +1,0 @@
-"""`totalorder bench partitions`: measures the job and the baselines on more and more event partitions."""
