@@ -2,7 +2,7 @@
 
 import json
 import re
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 
 import figures_services
@@ -11,11 +11,7 @@ from figures_results import COMMANDS, ROOT, Comparison, Run, Spread, comparisons
 from matplotlib.figure import Figure
 
 Figures = Mapping[str, Comparison]
-_PAGES = (
-    "README.md",
-    "docs/operations/sizing.md",
-    *(f"docs/performance/{name}.md" for name in ("README", "job", "rates", "services", "replicas")),
-)
+_PAGES = ("README.md", "docs/operations/sizing.md", "docs/performance/README.md", "docs/performance/replicas.md")
 _BLOCK = re.compile(r"(<!-- figures: (\w+) -->\n).*?(<!-- /figures -->)", re.DOTALL)
 _PLOT = "figures/latency.svg"
 _MIN_TRIALS = 3
@@ -27,35 +23,18 @@ _BASELINE = "The baseline is a plain confluent-kafka consumer, or for the sequen
 _MACHINE = "{cores} cores of {cpu}, {memory_gib} GiB, Python {python}"
 
 _HEADLINE = {
-    "[Sequencer](job.md) on a backlog, events/s": "throughput copy",
-    "[Exactly-once subscriber](services.md) on PostgreSQL, events/s": "services postgresql",
-    "The same with Kafka as the output, events/s": "services kafka",
-    "[Live latency](rates.md) at 200 events/s, ms": "latency 4 iterator 200 p50_ms",
-    "Live latency at 20,000 events/s, ms": "latency 4 iterator 20000 p50_ms",
+    "[Sequencer](README.md#the-sequencer) on a backlog, events/s": "throughput copy",
+    "[Exactly-once subscriber](README.md#exactly-once-subscribers) on PostgreSQL, events/s": "services postgresql",
+    "[Live latency](README.md#latency) at 200 events/s, ms": "latency 4 iterator 200 p50_ms",
     "Latency by stamps at 200 events/s, ms": "latency 4 stamps-subscriber 200 p50_ms",
     "CPU time per live event at 10,000 events/s, beside aiokafka, µs": "services cpu",
-    "CPU time per stamped event of a backlog, µs": "backlog 4 iterator cpu_us_per_event",
-    "The same with `poll_batch`, µs": "backlog 4 subscriber cpu_us_per_event",
-    "A [quiet service's](rates.md#a-quiet-service) CPU time at 1 event/s beside 500, ms per s": (
-        "quiet 1+500 cpu_ms_per_s"
-    ),
 }
-"""The label of each row of docs/performance/README.md, and the name of its figure."""
-_IN_README = (
-    "throughput copy",
-    "services postgresql",
-    "latency 4 iterator 200 p50_ms",
-    "latency 4 stamps-subscriber 200 p50_ms",
-    "services cpu",
-)
-"""The figures that the project's README repeats."""
+"""The label of each row that the project's README repeats, and the name of its figure."""
 _SERVICE_HEADLINE = {
     "constrained": "A bank's backlog, beside hand-written bulk SQL",
     "market": "A marketplace's backlog, beside an ORM consumer",
     "requests": "The bank over HTTP, beside an ORM service",
 }
-_PREFERRED = {"latency 4 iterator 20000 p50_ms": "services latency"}
-"""The headline shows these figures of `run` instead, if they are stored."""
 
 
 def number(value: float) -> str:
@@ -85,23 +64,14 @@ def _cases(figures: Figures, kind: str, figure: str) -> list[list[str]]:
     return [words[1:-1] for words in map(str.split, figures) if (words[0], words[-1]) == (kind, figure)]
 
 
-def _headline_table(figures: Figures, names: Collection[str]) -> str:
-    figures = {**figures, **{name: figures[other] for name, other in _PREFERRED.items() if other in figures}}
-    rows = [[label, *_cells(figures[name])] for label, name in _HEADLINE.items() if name in names and name in figures]
-    return f"{_BASELINE}\n\n{_table(('Measure', 'totalorder', 'Baseline', 'Ratio'), rows)}"
-
-
 def _headline(runs: Sequence[Run], figures: Figures) -> str:
     method = (
         f"These are medians and ranges, with everything on {runs[0]['hardware']['cores']} cores. "
         "[Performance](README.md#headline-figures) has all figures."
     )
-    return f"{method}\n{_headline_table(figures, _IN_README)}".replace("](", "](docs/performance/")
-
-
-def _overview(_: Sequence[Run], figures: Figures) -> str:
-    plot = f"![Median latency of a live subscriber and a plain consumer, by event rate](../{_PLOT})"
-    return f"{_headline_table(figures, _HEADLINE.values())}\n\n{plot}"
+    rows = [[label, *_cells(figures[name])] for label, name in _HEADLINE.items() if name in figures]
+    table = _table(("Measure", "totalorder", "Baseline", "Ratio"), rows)
+    return f"{method}\n{_BASELINE}\n\n{table}".replace("](", "](docs/performance/")
 
 
 def _runs(runs: Sequence[Run], _: Figures) -> str:
@@ -157,17 +127,14 @@ def _services(result: Run) -> str:
         f"Trials take {result['seconds']:g} s, the backlog has {result['events']:,} events, and `batch_size` is "
         f"{result['batch_size']:,} on the databases."
     )
-    return _with_targets(result, f"\n{sizes}")
+    return _compared(result, f"\n{sizes}")
 
 
-def _with_targets(result: Run, sizes: str = "") -> str:
-    rows = []
-    for row in result["rows"].values():
-        if "baseline" in row:
-            target = f"{'at most' if row['is_cost'] else 'at least'} {row['must']:g}"
-            rows.append([row["title"], *_cells(figures_services.comparison(row)), target])
+def _compared(result: Run, sizes: str = "") -> str:
+    compared = [row for row in result["rows"].values() if "baseline" in row]
+    rows = [[row["title"], *_cells(figures_services.comparison(row))] for row in compared]
     method = f"Measured on {result['date']} at commit `{result['commit']}`, on {_MACHINE.format(**result['hardware'])}."
-    return f"{method}{sizes}\n\n{_table(('Figure', 'totalorder', 'Baseline', 'Ratio', 'Target'), rows)}"
+    return f"{method}{sizes}\n\n{_table(('Figure', 'totalorder', 'Baseline', 'Ratio'), rows)}"
 
 
 def _bank(result: Run) -> str:
@@ -188,13 +155,12 @@ def _service(result: Run) -> str:
 _SERVICES_BLOCKS = {
     "services": ("services", _services),
     "bank": ("services", _bank),
-    "replicas": ("replicas", _with_targets),
+    "replicas": ("replicas", _compared),
     "service": ("replicas", _service),
 }
 """The benchmark of each block, and what writes it."""
 _BLOCKS = {
     "headline": _headline,
-    "overview": _overview,
     "runs": _runs,
     "throughput": _throughput,
     "backlog": _backlog,

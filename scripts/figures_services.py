@@ -12,7 +12,7 @@ COMMANDS = {
     "replicas": "replicas --only related --only constraints --only queries --only requests --only rows",
 }
 _SIZES = ("seconds", "events", "batch_size")
-_KEPT = ("part", "title", "is_cost", "must")
+_KEPT = ("part", "title")
 
 
 def file_of(benchmark: str) -> Path:

@@ -29,15 +29,11 @@ def deployed(partitions: int, domain: str = DOMAIN) -> Iterator["Deployment"]:
     with LocalBroker() as broker, Processes() as processes:
         topics = TOPICS[: math.gcd(partitions, len(TOPICS))]
         create_topics(broker.bootstrap_servers, topics, each := partitions // len(topics))
-        deployment = Deployment(broker.bootstrap_servers, processes, topics, each, domain)
-        deployment.broker_pid = broker.pid
-        yield deployment
+        yield Deployment(broker.bootstrap_servers, processes, topics, each, domain)
 
 
 class Deployment:
     """One domain over `topics`, which have `each` partitions."""
-
-    broker_pid: int | None = None
 
     def __init__(
         self, servers: str, processes: Processes, topics: Sequence[str], each: int, domain: str = DOMAIN

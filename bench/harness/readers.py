@@ -37,18 +37,15 @@ class Reading:
     """The Kafka client, or None for the library's default."""
     kafka: Mapping[str, str] = field(default_factory=dict)
     """Further settings of a plain consumer."""
-    kafka_topics: tuple[str, ...] | None = None
     backlog: int = 0
     """The number of events to read from the start. With 0, only new events are read."""
-    batch: int = _AT_ONCE
-    """The most events that one call returns."""
     is_large: bool = False
     """Whether the values are large. Only their start is checked then."""
 
     @property
     def options(self) -> dict[str, Any]:
         """The arguments that a Reader and a Subscriber share."""
-        given = {name: value for name in ("client", "kafka_topics") if (value := getattr(self, name))}
+        given = {"client": self.client} if self.client else {}
         return {"domain": self.domain, "bootstrap_servers": self.servers, "live": self.way not in BY_STAMPS, **given}
 
 
@@ -80,7 +77,7 @@ def _consumer(reading: Reading) -> Iterator[Read]:
 
         def consume() -> Sequence[Any]:
             first = consumer.poll(_POLL_S)  # With a timeout, `consume` would wait for a full batch.
-            records = [] if first is None else [first, *consumer.consume(reading.batch - 1, 0)]
+            records = [] if first is None else [first, *consumer.consume(_AT_ONCE - 1, 0)]
             return [record.value() for record in records if record.error() is None]
 
         def poll() -> Sequence[Any]:
@@ -98,7 +95,7 @@ def _consumer(reading: Reading) -> Iterator[Read]:
 @contextmanager
 def _reader(reading: Reading) -> Iterator[Read]:
     with to.Reader(reading.topics, start="earliest" if reading.backlog else "now", **reading.options) as reader:
-        yield lambda: reader.poll_batch(reading.batch, _POLL_S).value
+        yield lambda: reader.poll_batch(_AT_ONCE, _POLL_S).value
 
 
 @contextmanager
@@ -109,7 +106,7 @@ def _subscriber(reading: Reading) -> Iterator[Read]:
         backlog = islice(subscriber, reading.backlog)
 
         def poll_batch() -> Sequence[Any]:
-            batch = subscriber.poll_batch(reading.batch, _POLL_S)
+            batch = subscriber.poll_batch(_AT_ONCE, _POLL_S)
             subscriber.ack(batch)
             return batch.value
 

@@ -30,14 +30,16 @@ def test_the_pages_show_the_stored_results(script):
 
 
 def test_the_readme_repeats_a_few_rows_of_the_manual_including_the_worst_ratio():
-    def rows(page):
-        text = (ROOT / page).read_text(encoding="utf-8").replace("](docs/performance/", "](")
-        return text.partition("| Measure |")[2].partition("\n\n")[0].splitlines()[2:]
+    def rows(page, heading):
+        text = (ROOT / page).read_text(encoding="utf-8")
+        return [line.split(" | ") for line in text.partition(heading)[2].partition("\n\n")[0].splitlines()[2:]]
 
-    few, every = rows("README.md"), rows("docs/performance/README.md")
-    assert set(few) < set(every)
-    assert len(few) <= 5
-    assert max(every, key=lambda row: float(row.split("|")[-2])) in few
+    page = "docs/performance/README.md"
+    few = rows("README.md", "| Measure |")
+    assert len(few) == 5
+    assert all(f"| {row[1]} |" in (ROOT / page).read_text(encoding="utf-8") for row in few)
+    worst = max(rows(page, "| Way | Partitions | events/s |"), key=lambda row: float(row[5]))
+    assert worst[3] in [row[1] for row in few]
 
 
 def test_runs_are_pooled_and_each_ratio_has_its_own_baseline(script):
@@ -66,7 +68,7 @@ def test_the_table_of_quiet_services_shows_each_figure_beside_the_plain_consumer
     runs = json.loads(results.RESULTS.read_text(encoding="utf-8"))["runs"]
     runs[0]["trials"] |= trials
 
-    page = script("figures_pages").pages(runs)[ROOT / "docs/performance/rates.md"]
+    page = script("figures_pages").pages(runs)[ROOT / "docs/performance/README.md"]
 
     assert "| 7 + 9 | 30 (20-50) | 1.0 | 11 (11-11) | 3.0 | 27 (27-27) | 6.0 |" in page.replace("\N{EN DASH}", "-")
 
@@ -92,8 +94,7 @@ def test_the_output_of_bench_services_fills_the_readme_its_page_and_the_sizing_p
     texts = {path.relative_to(ROOT).as_posix(): text.replace("\N{EN DASH}", "-") for path, text in pages.items()}
     assert "PostgreSQL, events/s | 1,000 (900-1,200) | 1,000 (1,000-2,000) | 0.90 |" in texts["README.md"]
     assert "aiokafka, µs | 21 (20-22) | 42 (40-44) | 0.50 |" in texts["README.md"]
-    assert "aiokafka, µs | 21 (20-22) | 42 (40-44) | 0.50 |" in texts["docs/performance/README.md"]
-    assert "| 0.50 | at most 0.9 |" in texts["docs/performance/services.md"]
+    assert "per event | 21 (20-22) | 42 (40-44) | 0.50 |\n" in texts["docs/performance/README.md"]
     assert "payments/s | 310 (300-330) |" in texts["docs/operations/sizing.md"]
 
 
