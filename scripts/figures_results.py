@@ -14,7 +14,7 @@ _RATES = "rates --quick --trigger-ms auto --compression none"
 _BACKLOG = f"{_RATES} --parts backlog --trials 7"
 _LATENCY = f"{_RATES} --parts latency --trials 3"
 COMMANDS = {
-    "throughput": "job --only throughput",
+    "throughput": "job",
     "backlog": f"{_BACKLOG} --ways stamps,live,subscriber,iterator --events 1000000",
     "wide backlog": f"{_BACKLOG} --ways stamps,live,subscriber --partitions 300 --events 160000 --linger-ms 20",
     "latency": f"{_LATENCY} --ways iterator --rates 200,5000,20000 --seconds 8",

@@ -3,10 +3,8 @@
 import json
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from pathlib import Path
 from statistics import median
 
-from pyspark.sql import SparkSession
 from pyspark.sql.streaming.listener import StreamingQueryProgress
 from pyspark.sql.streaming.query import StreamingQuery
 
@@ -29,12 +27,23 @@ class BatchTime:
     ms: Mapping[str, int]
 
 
-class Batches:
-    """The batches of a running query or job."""
+class BatchTimes:
+    """Collects a query's non-empty batches. Spark keeps only a few progress reports, so call `poll` often."""
+
+    def __init__(self, query: StreamingQuery) -> None:
+        self._query = query
+        self._seen: Trigger | None = None
+        self._found: dict[int, BatchTime] = {}
 
     def poll(self) -> list[BatchTime]:
         """Returns all batches so far, oldest first. Raises Error if the query has failed."""
-        raise NotImplementedError
+        for progress in progress_after(self._query, self._seen):
+            self._seen = progress.batchId, progress.timestamp
+            if rows := records_of(progress):
+                self._found[progress.batchId] = BatchTime(rows=rows, ms=dict(progress.durationMs))
+        if not self._query.isActive:
+            raise error_from(str(self._query.exception()))
+        return [self._found[batch] for batch in sorted(self._found)]
 
     def check(self) -> None:
         """Raises Error if the query has failed."""
@@ -45,24 +54,6 @@ class Batches:
         what = f"Reading {rows:,} events"
         wait_until(lambda: sum(batch.rows for batch in self.poll()) >= rows, what, timeout_s, every_s=_CHECK_S)
         return self.poll()
-
-
-class BatchTimes(Batches):
-    """Collects a query's non-empty batches. Spark keeps only a few progress reports, so call `poll` often."""
-
-    def __init__(self, query: StreamingQuery) -> None:
-        self._query = query
-        self._seen: Trigger | None = None
-        self._found: dict[int, BatchTime] = {}
-
-    def poll(self) -> list[BatchTime]:
-        for progress in progress_after(self._query, self._seen):
-            self._seen = progress.batchId, progress.timestamp
-            if rows := records_of(progress):
-                self._found[progress.batchId] = BatchTime(rows=rows, ms=dict(progress.durationMs))
-        if not self._query.isActive:
-            raise error_from(str(self._query.exception()))
-        return [self._found[batch] for batch in sorted(self._found)]
 
 
 def records_of(progress: StreamingQueryProgress) -> int:
@@ -91,19 +82,3 @@ def parts_ms(batches: Sequence[BatchTime]) -> dict[str, float]:
     found = {part: median(batch.ms.get(part, 0) for batch in batches) for part in (WHOLE, *PARTS)}
     rest = median(batch.ms[WHOLE] - sum(batch.ms.get(part, 0) for part in PARTS) for batch in batches)
     return found | {"rest": rest}
-
-
-def stages_and_tasks(spark: SparkSession, query: StreamingQuery) -> tuple[int, int]:
-    """Returns the stage and task counts of the latest batch that Spark remembers, or (0, 0) if there is none."""
-    tracker = spark.sparkContext.statusTracker()
-    known = tracker.getJobIdsForGroup(str(query.runId))
-    job = tracker.getJobInfo(max(known)) if known else None
-    stages = [tracker.getStageInfo(stage) for stage in job.stageIds] if job is not None else []
-    return len(stages), sum(stage.numTasks for stage in stages if stage is not None)
-
-
-def state_bytes(checkpoint: Path) -> int:
-    """Returns the bytes of state that the latest batch wrote, which is the sum of each shard's last changelog."""
-    shards = (checkpoint / "query" / "state" / "0").iterdir()
-    logs = [sorted(shard.glob("*.changelog"), key=lambda path: path.stat().st_mtime_ns) for shard in shards]
-    return sum(found[-1].stat().st_size for found in logs if found)

@@ -4,19 +4,15 @@ import logging
 import os
 import shutil
 import tempfile
-import time
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from pathlib import Path
-from typing import Any
 
 import structlog
 from pyspark.sql import SparkSession, functions as F  # noqa: N812
 from pyspark.sql.streaming.query import StreamingQuery
 
-from totalorder.bench.harness.latency import READY_TIMEOUT_S, Receiver
-from totalorder.bench.harness.lifecycle import Resource, wait_until
-from totalorder.bench.harness.readers import Reading, receive
+from totalorder.bench.harness.lifecycle import Resource
 from totalorder.bench.harness.topics import create_topics
 from totalorder.config import Settings, make_settings
 from totalorder.jobs.spark import session
@@ -56,8 +52,6 @@ class Cluster(Resource):
     """
 
     spark: SparkSession
-    session_s: float
-    """The time that the Spark session took to start."""
 
     def __init__(self, topics: Sequence[str], *, partitions: int = 1, **settings: object) -> None:
         self.topics = tuple(topics)
@@ -73,9 +67,7 @@ class Cluster(Resource):
         os.environ.update(SPARK_WORKER_DIR=str(self.folder / "work"), SPARK_LOCAL_IP="127.0.0.1")
         self.servers = stack.enter_context(LocalBroker()).bootstrap_servers
         create_topics(self.servers, [*self.topics, *copies_of(self.topics)], self._partitions)
-        began = time.monotonic()
         self.spark = session.start_session(self.settings("session"))
-        self.session_s = time.monotonic() - began
         stack.callback(session.stop_session, self.spark)
 
     def settings(self, domain: str, **more: object) -> Settings:
@@ -95,11 +87,6 @@ class Cluster(Resource):
                 )
                 producer.send(settings.own_topics.control, value=encode_request(request))
             producer.flush(_SEND_S)
-
-    def receiver(self, way: str, domain: str = "", **more: Any) -> Receiver:
-        """Starts a process that receives the cluster's topics. `more` has other fields of its `Reading`."""
-        fields = {"topics": self.topics, "client": "confluent", **more}
-        return Receiver(receive, Reading(way=way, servers=self.servers, domain=domain, **fields))
 
     def running(self, kind: str, settings: Settings, partitions: int = 1) -> AbstractContextManager[StreamingQuery]:
         """Runs the baseline if `kind` is "copy", the tuned baseline if it is "tuned", and otherwise the job."""
@@ -140,8 +127,6 @@ class Cluster(Resource):
             .start()
         )
         try:
-            if settings.starting_offsets == "latest":  # It would skip events from before its first trigger.
-                wait_until(lambda: query.lastProgress or not query.isActive, "Starting a baseline", READY_TIMEOUT_S)
             yield query
         finally:
             query.stop()

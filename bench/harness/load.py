@@ -6,17 +6,14 @@ from collections.abc import Sequence
 from typing import Any
 
 from totalorder.bench.harness.latency import SENT
-from totalorder.bench.harness.lifecycle import Check
 from totalorder.bench.harness.worker import Task
 from totalorder.errors import EnvironmentProblem, Error
 
 VALUE_BYTES = 200
 BACKLOG_RATE = 5_000
 """The event rate implied by a backlog's timestamps. It makes topics alternate in the total order as they do live."""
-_GRAIN_S = 0.001
 _POLL_S = 0.05
 _BACKLOG_S = 300.0
-_SPARE_S = 60.0
 
 
 def publish_backlog(servers: str, topics: Sequence[str], keys: Sequence[str | None], later: int = 0) -> None:
@@ -26,23 +23,6 @@ def publish_backlog(servers: str, topics: Sequence[str], keys: Sequence[str | No
     for number, key in enumerate(keys):
         value = SENT.pack(0.0) + padding[number % len(padding)]
         _send(producer, topics[number % len(topics)], value, started_ms + number * 1_000 // BACKLOG_RATE, key)
-    flush(producer)
-
-
-def publish_paced(servers: str, topics: Sequence[str], rate: int, seconds: float) -> None:
-    """Publishes events at a steady rate, round-robin over the topics.
-
-    Each value starts with its send time. Pacing is accurate to 1 ms, because waking up for every event would take a
-    tenth of a core from the system under test.
-    """
-    producer, padding = fast_producer(servers), _padding()
-    started = time.time()
-    for number in range(round(rate * seconds)):
-        producer.poll(0)
-        pause_s = started + number / rate - time.time()
-        if pause_s > _GRAIN_S:
-            time.sleep(pause_s)
-        _send(producer, topics[number % len(topics)], SENT.pack(time.time()) + padding[number % len(padding)], 0)
     flush(producer)
 
 
@@ -78,12 +58,6 @@ def fill(servers: str, topics: Sequence[str], keys: Sequence[str | None], later:
     """Runs `publish_backlog` in a worker and waits for it. The timestamps leave room for `later` events."""
     with Task(publish_backlog, servers, topics, keys, later) as publisher:
         publisher.receive("Publishing the backlog", _BACKLOG_S)
-
-
-def publish_phase(servers: str, topics: Sequence[str], rate: int, seconds: float, check: Check = lambda: None) -> None:
-    """Runs `publish_paced` in a worker and waits for it to finish."""
-    with Task(publish_paced, servers, topics, rate, seconds) as publisher:
-        publisher.receive(f"Publishing {rate} events/s", 3 * seconds + _SPARE_S, check=check)
 
 
 def flush(producer: Any, timeout_s: float = 30.0) -> None:

@@ -1,8 +1,8 @@
 """The ways of reading events in a worker process. They use only the library's public API."""
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, closing, contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from importlib import import_module
 from itertools import islice
 from multiprocessing.connection import Connection
@@ -16,7 +16,6 @@ Read = Callable[[], Sequence[Any]]
 PLAIN = ("plain", "poll")
 SUBSCRIBING = ("subscriber", "stamps-subscriber", "iterator")
 BY_STAMPS = ("stamps", "stamps-subscriber")
-SHORT_FETCH = {"fetch.wait.max.ms": "5"}
 _POLL_S = 0.05
 _AT_ONCE = 1_000
 """The default size of `poll_batch`."""
@@ -35,8 +34,6 @@ class Reading:
     id: str = "bench"
     client: str | None = None
     """The Kafka client, or None for the library's default."""
-    kafka: Mapping[str, str] = field(default_factory=dict)
-    """Further settings of a plain consumer."""
     backlog: int = 0
     """The number of events to read from the start. With 0, only new events are read."""
     is_large: bool = False
@@ -67,7 +64,7 @@ def _consumer(reading: Reading) -> Iterator[Read]:
     from confluent_kafka import OFFSET_BEGINNING, Consumer, TopicPartition
 
     settings = {"bootstrap.servers": reading.servers, "group.id": "bench", "enable.auto.commit": "false"}
-    with closing(Consumer({**settings, **reading.kafka})) as consumer:
+    with closing(Consumer(settings)) as consumer:
         partitions = [
             TopicPartition(topic, at, OFFSET_BEGINNING) for topic in reading.topics for at in range(reading.each)
         ]

@@ -1,1 +1,1 @@
-"""The benchmark of reading at high rates. `bench latency` and `bench partitions` share its producer and readers."""
+"""The benchmark of each way of reading: its latency, CPU time and memory."""

@@ -1,7 +1,6 @@
 """How `totalorder bench job` summarises its measurements."""
 
 import json
-from pathlib import Path
 from types import SimpleNamespace
 
 import numpy as np
@@ -14,11 +13,10 @@ from totalorder.bench.harness.batches import (
     events_per_s,
     parts_ms,
     records_of,
-    state_bytes,
     whole_batches,
 )
 from totalorder.bench.harness.latency import delays_of, percentiles_ms
-from totalorder.bench.job.command import SLOWEST, Measured, summary, tables
+from totalorder.bench.job.command import summary, tables
 
 
 def batch(rows: int, whole_ms: int, **parts_ms: int) -> BatchTime:
@@ -58,50 +56,10 @@ def test_percentiles_are_of_all_rounds_together() -> None:
     assert 20 <= p99 < 5_000
 
 
-def test_the_state_of_a_batch_is_the_newest_change_log_of_every_shard(tmp_path: Path) -> None:
-    for shard, sizes in (("0", (9_000, 400)), ("1", (30,))):
-        folder = tmp_path / "query" / "state" / "0" / shard
-        folder.mkdir(parents=True)
-        for number, size in enumerate(sizes, 1):
-            (folder / f"{number}.changelog").write_bytes(bytes(size))
-        (folder / "7.zip").write_bytes(bytes(50_000))
-    (tmp_path / "query" / "state" / "0" / "_metadata").mkdir()
-    assert state_bytes(tmp_path) == 430
-
-
-def measured(*, batch_ms: int, delay_s: float) -> Measured:
-    return Measured(
-        backlog=[batch(1_000, batch_ms)],
-        small=[batch(10, batch_ms // 10)],
-        delays={SLOWEST: [np.full(100, delay_s)], 1_000: [np.full(100, 2 * delay_s)]},
-        stages=1,
-        tasks=4,
-        state_bytes=410,
-    )
-
-
-def test_ratios_are_the_job_over_each_copy() -> None:
-    data = summary(
-        {
-            "copy": measured(batch_ms=100, delay_s=0.1),
-            "tuned": measured(batch_ms=50, delay_s=0.05),
-            "job": measured(batch_ms=200, delay_s=0.3),
-        },
-        measured(batch_ms=200, delay_s=0.008),
-    )
+def test_ratios_are_the_job_over_each_copy_and_each_trial_is_kept() -> None:
+    times_ms = {"copy": (100, 100), "tuned": (50, 50), "job": (125, 250, 225)}
+    data = summary({kind: [[batch(900, ms)] for ms in own] for kind, own in times_ms.items()})
     assert (data["throughput_ratio"], data["tuned_throughput_ratio"]) == (pytest.approx(0.5), pytest.approx(0.25))
-    assert (data["p50_ratio"], data["tuned_p50_ratio"]) == (pytest.approx(3), pytest.approx(6))
-    assert (data["p50_ms"], data["copy_p50_ms"], data["tuned_p50_ms"]) == pytest.approx((300, 100, 50))
-    assert data["rates"]["1000"]["p99_ms"] == pytest.approx(600)
-    assert data["phases"]["job_backlog"]["triggerExecution"] == 200
-    shown = tables(data)
-    assert all(len(row) == len(table.columns) for table in shown for row in table.rows)
-    assert list(shown[1].rows[0]) == ["200", "100", "50", "300", "3.00", "6.00", "8"]
-
-
-def test_throughput_alone_has_its_trials_and_no_latency() -> None:
-    found = {kind: Measured(backlog=[batch(1_000, 100)], speeds=[9_000, 11_000]) for kind in ("copy", "tuned", "job")}
-    data = summary(found, Measured())
-    assert data["throughput_trials"]["job"] == [9_000, 11_000]
-    assert "rates" not in data
-    assert [{len(row) for row in table.rows} for table in tables(data)] == [{6}, {7}]
+    assert data["throughput_trials"]["job"] == [7_200, 3_600, 4_000]
+    assert data["phases"]["job_backlog"]["triggerExecution"] == 225
+    assert all(len(row) == len(table.columns) for table in tables(data) for row in table.rows)

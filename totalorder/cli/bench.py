@@ -94,10 +94,7 @@ class _Benchmark(NamedTuple):
 
 _BENCHMARKS = {
     "kernel": _Benchmark("Stamps per second of the compiled kernel, compared with a Python version."),
-    "job": _Benchmark(
-        "Throughput and latency of the sequencer job, compared with Spark queries that only copy.",
-        {"only": _only("throughput or latency.")},
-    ),
+    "job": _Benchmark("Throughput of the sequencer job, compared with Spark queries that only copy."),
     "latency": _Benchmark(
         "Live delivery during restarts of the job and of services, and the cost of the job's trigger.",
         {"only": _only("restart, pace or resume.")},
