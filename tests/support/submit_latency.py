@@ -1,4 +1,4 @@
-"""Measures a `submit` in one of two regions, with and without `wait_for_peer` (docs/performance/sites.md)."""
+"""Measures a `submit` in one of two regions, with and without `wait_for_peer` (docs/performance/README.md#a-service-in-a-region)."""
 
 import runpy
 import tempfile

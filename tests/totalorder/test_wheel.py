@@ -77,7 +77,7 @@ def test_documented_submit_steps_work_for_an_installed_job(base: FreshPython, tm
         ("spark", ["upgrade", "--checkpoint-dir", "state", *NOWHERE]),
         ("demo", ["demo"]),
         ("cdc", ["cdc", "check", "--prefix", "shop", *NOWHERE]),
-        *(("bench", ["bench", name, "--smoke"]) for name in ("kernel", "growth", "peers")),
+        *(("bench", ["bench", name, "--smoke"]) for name in ("kernel", "growth", "edge")),
     ],
 )
 def test_a_command_without_its_extra_fails_early_with_an_install_hint(

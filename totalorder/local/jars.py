@@ -34,7 +34,7 @@ from totalorder.user_input import expand_home, user_path
 _SPARK_SETS = ("spark", "spark-4.0", "spark-4.1", "spark-4.3")
 JAR_SETS = (*_SPARK_SETS, "broker", "fastfs", "connect", "debezium-3.4", "debezium-3.7", "mirror")
 """The sets in the lock file. "spark" has the Kafka connector and Delta for Spark 4.2. Only the demo, benchmark and
-tests of change data capture use Kafka Connect and Debezium. `bench export` runs MirrorMaker 2 on Kafka Connect."""
+tests of change data capture use Kafka Connect and Debezium."""
 NEEDED = ("spark", "broker", "fastfs")
 
 _LOCK_FILE = Path(__file__).parents[1] / "data" / "jars.toml"
