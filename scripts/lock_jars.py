@@ -43,7 +43,6 @@ ROOTS = {
     ],
     "debezium-3.4": [("io.debezium", "debezium-connector-postgres", "3.4.3.Final")],
     "debezium-3.7": [("io.debezium", "debezium-connector-postgres", "3.7.1.Final")],
-    "mirror": [("org.apache.kafka", name, "4.3.1") for name in ("connect-mirror", "connect-mirror-client")],
 }
 
 # These are locked without their dependencies. Delta 4.5 also declares Unity Catalog's client, which tables that are
@@ -59,8 +58,8 @@ LISTED = {
 # annotations, and the third is used only by a RoaringBitmap version older than pyspark's.
 LEFT_OUT = {"jackson-datatype-jdk8", "javax.annotation-api", "shims"}
 
-# hadoop-bare-naked-local-fs depends on all of Hadoop, which pyspark already ships. MirrorMaker runs on "connect".
-WITHOUT_DEPENDENCIES = {"fastfs", "mirror"}
+# hadoop-bare-naked-local-fs depends on all of Hadoop, which pyspark already ships.
+WITHOUT_DEPENDENCIES = {"fastfs"}
 
 PYSPARK_JARS = Path(pyspark.__file__).parent / "jars"
 

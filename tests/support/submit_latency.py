@@ -1,4 +1,4 @@
-"""Measures a `submit` in one of two regions, with and without `wait_for_peer` (docs/performance/README.md#a-service-in-a-region)."""
+"""Measures a `submit` in one of two regions, with and without `wait_for_peer`, for docs/performance/README.md."""
 
 import runpy
 import tempfile

@@ -32,7 +32,7 @@ from totalorder.local.java import find_java
 from totalorder.user_input import expand_home, user_path
 
 _SPARK_SETS = ("spark", "spark-4.0", "spark-4.1", "spark-4.3")
-JAR_SETS = (*_SPARK_SETS, "broker", "fastfs", "connect", "debezium-3.4", "debezium-3.7", "mirror")
+JAR_SETS = (*_SPARK_SETS, "broker", "fastfs", "connect", "debezium-3.4", "debezium-3.7")
 """The sets in the lock file. "spark" has the Kafka connector and Delta for Spark 4.2. Only the demo, benchmark and
 tests of change data capture use Kafka Connect and Debezium."""
 NEEDED = ("spark", "broker", "fastfs")

@@ -143,13 +143,9 @@ class Processes:
         """Starts the worker module in `role`, with its own session and log file, and sends it `spec`."""
         return self._start(name, ["-m", self._worker, role], spec)
 
-    def start_command(self, name: str, command: str, *arguments: str, release: Path | None = None) -> Process:
-        """Starts a `totalorder` command in the same way. `release` is a directory with another release's package."""
-        return self._start(name, ["-m", _COMMAND_WORKER, command], {"arguments": arguments}, release)
-
-    def start_script(self, name: str, script: str, spec: Mapping[str, object], release: Path | None = None) -> Process:
-        """Starts a worker by its file in the same way, so that it can use the package of another release."""
-        return self._start(name, ["-P", script], spec, release)
+    def start_command(self, name: str, command: str, *arguments: str) -> Process:
+        """Starts a `totalorder` command in the same way."""
+        return self._start(name, ["-m", _COMMAND_WORKER, command], {"arguments": arguments})
 
     def start_program(
         self, name: str, *command: object, user: tuple[int, ...] = (), environment: Mapping[str, str] = {}
@@ -158,12 +154,10 @@ class Processes:
         spec: dict[str, object] = {"command": list(map(str, command)), "user": user, "environment": environment}
         return self._start(name, ["-m", "totalorder.local.program", "program"], spec)
 
-    def _start(self, name: str, words: list[str], spec: Mapping[str, object], release: Path | None = None) -> Process:
+    def _start(self, name: str, words: list[str], spec: Mapping[str, object]) -> Process:
         log = self.folder / f"{name}.log"
         # Under spark-submit, these variables would make a job join this program's JVM instead of starting its own.
         inherited = {key: value for key, value in os.environ.items() if not key.startswith("PYSPARK_GATEWAY_")}
-        if release is not None:
-            inherited |= {"PYTHONPATH": str(release.absolute()), "PYTHONSAFEPATH": "1"}
         with log.open("ab") as output:
             popen = subprocess.Popen(
                 [sys.executable, *words],
