@@ -92,7 +92,7 @@ Function = ast.FunctionDef | ast.AsyncFunctionDef
 
 
 def page() -> str:
-    public = {*dir(totalorder), *totalorder.subscriber.__all__} - {"__version__"}
+    public = {*dir(totalorder), *dir(totalorder.subscriber)} - {"__version__"}
     errors = {name for name in public if getattr(named(name), "__module__", "") == "totalorder.errors"}
     others = public - errors - {name for names in SECTIONS.values() for name in names}
     sections = SECTIONS | {"Other names": sorted(others), "Errors": ("Error", *sorted(errors - {"Error"}))}

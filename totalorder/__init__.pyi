@@ -73,4 +73,3 @@ from .subscriber.positions.kafka import KafkaPositions as KafkaPositions, KafkaT
 from .subscriber.positions.sqlalchemy import SqlAlchemyPositions as SqlAlchemyPositions
 
 __version__: str
-__all__: list[str]
