@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
 
 import typer
 
-from totalorder.cli.options import on_hangup
+from totalorder.cli.options import on_hangup, option
 from totalorder.errors import Error, SettingsError
 from totalorder.extras import require
 
@@ -21,46 +21,43 @@ if TYPE_CHECKING:
     from totalorder.bench.harness.outcome import Outcome
 
 
-def _option(kind: object, flag: str, metavar: str, text: str) -> Any:
-    return Annotated[kind, typer.Option(flag, metavar=metavar, help=text)]
+def _option(kind: object, usage: str, text: str, **settings: Any) -> Any:
+    return Annotated[kind, option(usage, text, **settings)]
 
 
 def _number(flag: str, low: int, high: int | None, text: str) -> Any:
-    return Annotated[int | None, typer.Option(flag, min=low, max=high, metavar="N", help=text)]
+    return _option(int | None, f"{flag} N", text, min=low, max=high)
 
 
 def _only(parts: str) -> Any:
-    return _option(list[str] | None, "--only", "PART", f"Run only this part: {parts} Repeatable.")
+    return _option(list[str] | None, "--only PART", f"Run only this part: {parts} Repeatable.")
 
 
 _SHARED = {
-    "quick": Annotated[
-        bool, typer.Option("--quick", help="Use smaller sizes: up to ten minutes, with rougher figures.")
-    ],
-    "smoke": Annotated[bool, typer.Option("--smoke", help="Only check that it runs. The figures mean nothing.")],
-    "as_json": Annotated[bool, typer.Option("--json", help="Print one JSON object.")],
+    "quick": _option(bool, "--quick", "Use smaller sizes: up to ten minutes, with rougher figures."),
+    "smoke": _option(bool, "--smoke", "Only check that it runs. The figures mean nothing."),
+    "as_json": _option(bool, "--json", "Print one JSON object."),
 }
 _DEFAULTS = dict.fromkeys(_SHARED, False) | {"out": Path("bench-out")}
-_OUT = {"out": _option(Path, "--out", "DIR", "Directory for plots and data.")}
+_OUT = {"out": _option(Path, "--out DIR", "Directory for plots and data.")}
 _TRIALS = _number("--trials", 1, 100, "Trials for each median.")
 _RATES = {
-    "parts": _option(str | None, "--parts", "NAME,…", "Any of backlog, latency, large, advances and quiet."),
+    "parts": _option(str | None, "--parts NAME,…", "Any of backlog, latency, large, advances and quiet."),
     "ways": _option(
         str | None,
-        "--ways",
-        "NAME,…",
+        "--ways NAME,…",
         "Any of plain, stamps, live, subscriber, iterator, stamps-subscriber and export.",
     ),
-    "partitions": _option(str | None, "--partitions", "N,…", "Total numbers of event partitions."),
-    "compression": _option(str | None, "--compression", "NAME,…", "Any of lz4 and none."),
-    "rates": _option(str | None, "--rates", "N,…", "Events per second at which to measure latency."),
+    "partitions": _option(str | None, "--partitions N,…", "Total numbers of event partitions."),
+    "compression": _option(str | None, "--compression NAME,…", "Any of lz4 and none."),
+    "rates": _option(str | None, "--rates N,…", "Events per second at which to measure latency."),
     "seconds": _number("--seconds", 1, 600, "Duration of each rate."),
     "events": _number("--events", 1, 10**9, "Events in the backlog."),
     "trials": _TRIALS,
     "backlog_rate": _number("--backlog-rate", 1, None, "Events per second at which to publish the backlog."),
     "linger_ms": _number("--linger-ms", 0, 10_000, "Publish the backlog with this linger.ms."),
-    "client": _option(str | None, "--client", "NAME", "Kafka client of Readers and Subscribers, if not the default."),
-    "trigger_ms": _option(str | None, "--trigger-ms", "N|auto", "The job's trigger, if not the default."),
+    "client": _option(str | None, "--client NAME", "Kafka client of Readers and Subscribers, if not the default."),
+    "trigger_ms": _option(str | None, "--trigger-ms N|auto", "The job's trigger, if not the default."),
 }
 _SERVICES = {
     "only": _only("backlog, live, restart or bank, or a row, such as sqlite."),
@@ -68,7 +65,7 @@ _SERVICES = {
     "seconds": _number("--seconds", 1, 300, "Timed duration of each trial."),
     "events": _number("--events", 1_000, 10**7, "Events in the backlog."),
     "batch_size": _number("--batch-size", 1, 10_000, "The services' batch_size on databases."),
-    "profile": _option(Path | None, "--profile", "DIR", "Write each trial's CPU profile to DIR. It slows the trials."),
+    "profile": _option(Path | None, "--profile DIR", "Write each trial's CPU profile to DIR. It slows the trials."),
 }
 _REPLICAS = {
     "only": _only(
@@ -76,12 +73,12 @@ _REPLICAS = {
         "compare, memory, rows, quix or against. The parts memory and rows run only if you name them."
     ),
     "trials": _TRIALS,
-    "beside": _option(Path | None, "--beside", "PYTHON", "A Python that has Quix Streams, for the part quix."),
-    "against": _option(Path | None, "--against", "DIR", "Compare with the release that is installed in DIR."),
+    "beside": _option(Path | None, "--beside PYTHON", "A Python that has Quix Streams, for the part quix."),
+    "against": _option(Path | None, "--against DIR", "Compare with the release that is installed in DIR."),
 }
 _LINEAGE = {
     "only": _only("backlogs, or steady (30 minutes)."),
-    "config": _option(Path | None, "--config", "FILE", "The lineage job's settings for the part steady."),
+    "config": _option(Path | None, "--config FILE", "The lineage job's settings for the part steady."),
 }
 
 
