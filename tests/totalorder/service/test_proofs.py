@@ -13,7 +13,7 @@ from services.keys_program import KeysProgram
 from services.running import model_with, outcomes, service_of
 from sqlalchemy.orm import Session
 
-from totalorder.service.rows import loaded
+from totalorder.service.rows import loaded, statements as rows_sql
 from totalorder.service.worker.applier import Applier
 
 pytestmark = pytest.mark.slow
@@ -170,6 +170,22 @@ def test_a_batch_decides_as_single_transactions_do(case, takes_session, database
 
     assert rejected(databases, events, takes_session=takes_session, **chosen) == expected
     assert expected or not errors, "the database must accept the merged writes of valid events"
+
+
+def test_an_early_write_checks_deferred_keys_and_leaves_them_deferred(databases, monkeypatch):
+    monkeypatch.setattr("totalorder.service.batches.batch._CLOCK_EVERY", 1)
+    monkeypatch.setattr("totalorder.service.batches.batch._WRITE_EVERY", 3)
+    monkeypatch.setattr("totalorder.service.rows.writer._MIN_EARLY_ROWS", 1)
+    checked, check_deferred = [], rows_sql.check_deferred
+    monkeypatch.setattr(rows_sql, "check_deferred", lambda *given: checked.append(check_deferred(*given)))
+    errors, narrow = [], Applier._narrow
+    monkeypatch.setattr(Applier, "_narrow", lambda *arguments: errors.append(arguments[1]) or narrow(*arguments))
+
+    many = [tuple(item(10 * key + each, team=1) for each in range(5)) for key in range(1, 5)]
+    child_first = (item(4, team=7), ask(7, 7), team(7))
+    assert rejected(databases, [*many, child_first], reference="deferred") == []
+    assert checked
+    assert not errors
 
 
 def test_a_session_undoes_what_it_has_staged_or_sent(databases):

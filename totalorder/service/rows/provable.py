@@ -39,10 +39,13 @@ FROM pg_index JOIN pg_class ON oid = indexrelid WHERE indrelid = :oid ORDER BY 1
 _CONSTRAINTS = """
 SELECT conname AS name, CAST(contype AS text) AS kind, conrelid AS child, confrelid AS parent, conkey AS columns,
     confkey AS referred, NOT condeferred AS is_immediate, confdeltype IN ('a', 'r') AS refuses_delete,
-    convalidated AND (contype <> 'f' OR confmatchtype = 's') AS is_plain, pg_get_expr(conbin, conrelid) AS expression
-FROM pg_constraint WHERE :oid IN (conrelid, confrelid) AND contype NOT IN ('p', 'u', 'n') ORDER BY 1
+    convalidated AND (contype <> 'f' OR confmatchtype = 's') AS is_plain, pg_get_expr(conbin, conrelid) AS expression,
+    CASE WHEN condeferred AND NOT EXISTS (
+        SELECT FROM pg_constraint o WHERE (o.conname, o.connamespace) = (c.conname, c.connamespace) AND o.oid <> c.oid
+    ) THEN CAST(CAST(connamespace AS regnamespace) AS text) || '.' || quote_ident(conname) END AS deferred_name
+FROM pg_constraint c WHERE :oid IN (conrelid, confrelid) AND contype NOT IN ('p', 'u', 'n') ORDER BY 1
 """
-"""A constraint that is not enforced is not validated either."""
+"""A constraint that is not enforced is not validated either. SET CONSTRAINTS would change all that share a name."""
 
 
 class Check(NamedTuple):
@@ -78,6 +81,7 @@ class Provable:
         comparable: The attributes whose stored values are equal exactly if the database's are.
         has_exact_key: Whether they include the primary key.
         indexed: Those that are the first column of an index.
+        deferred: The SQL names of its foreign keys that wait for the commit.
         children: The foreign keys that refer to the table, or None if one of them is not understood.
         row_checks: The names of the other CHECKs, with their attributes. The database must see each version of these.
         ordered: The same for any other constraint. The database must also see those in order.
@@ -89,6 +93,7 @@ class Provable:
     checks: list[Check] = default(default_factory=list)
     uniques: list[Key] = default(default_factory=list)
     parents: list[Key] = default(default_factory=list)
+    deferred: list[str] = default(default_factory=list)
     children: list[Key] | None = default(default_factory=list)
     row_checks: dict[str, Sequence[str]] = default(default_factory=dict)
     ordered: dict[str, Sequence[str]] = default(default_factory=dict)
@@ -150,6 +155,7 @@ class _Reader:
                 continue
             if key is not None:
                 self.found.parents.append(key)
+                self.found.deferred += filter(None, [each.deferred_name])
             elif each.kind == "c":
                 self._add_check(each)
             else:

@@ -144,6 +144,13 @@ def write(
         connection.execute(statement, values, execution_options=_ONE_BY_ONE if in_order else None)
 
 
+def check_deferred(connection: Connection, names: Sequence[str]) -> None:
+    """Make PostgreSQL check now what these constraints have deferred so far."""
+    listed = ", ".join(names)
+    for mode in ("IMMEDIATE", "DEFERRED"):
+        connection.exec_driver_sql(f"SET CONSTRAINTS {listed} {mode}", execution_options={"no_parameters": True})
+
+
 @lru_cache(_MAX_STATEMENTS)
 def select_all(table: Table) -> Select[Any]:
     """Return a query whose records `Table.loaded` takes."""

@@ -305,7 +305,8 @@ class Writer:
 
         chosen = self._with_prerequisites([rows])
         self._leave_to_inserts(chosen)
-        self._start_early(_write, self._take_assumed(), self._take(chosen))
+        deferred = rows.constraints.provable.deferred if rows.constraints.provable else ()
+        self._start_early(_write, self._take_assumed(), self._take(chosen), deferred)
 
     def _drop_unwritten(self, tables: Iterable[Rows]) -> None:
         self.unstage()
@@ -315,7 +316,8 @@ class Writer:
             rows.merged.clear()
 
 
-def _write(connection: Connection, assumed: Assumed, writes: Iterable[_Write]) -> None:
+def _write(connection: Connection, assumed: Assumed, writes: Iterable[_Write], deferred: Sequence[str] = ()) -> None:
+    """`deferred` has the constraints to check at once, so that the commit need not wait for them."""
     for (constraint, grouping), pairs in assumed.items():
         found = statements.load_totals(connection, grouping, [value for value, _ in pairs])
         if any(count != (found[value][0] if value in found else 0) for value, count in pairs):
@@ -324,6 +326,8 @@ def _write(connection: Connection, assumed: Assumed, writes: Iterable[_Write]) -
     for table, action, rows in writes:
         names = table.value_names if action == "update" else ()
         statements.write(connection, table, action, names, rows, in_order=False)
+    if deferred:
+        statements.check_deferred(connection, deferred)
 
 
 def _has_deletions(rows: Rows) -> bool:
