@@ -4,8 +4,6 @@ from collections.abc import Callable
 from importlib.util import find_spec
 from typing import Any
 
-import lazy_loader
-
 from totalorder.errors import EnvironmentProblem
 
 _SPARK = ("pyspark", "numba", "pandas", "psutil")
@@ -43,6 +41,8 @@ def problem_of(error: ModuleNotFoundError) -> EnvironmentProblem | None:
 
 def lazy_names(package: str, file: str, extra: str) -> tuple[Callable[[str], Any], Callable[[], list[str]], list[str]]:
     """Returns `__getattr__`, `__dir__` and `__all__` for a package that needs an extra. Its stub lists the names."""
+    import lazy_loader  # The set-up fetches the jars through this module while the libraries are being installed.
+
     load, list_names, names = lazy_loader.attach_stub(package, file)
 
     def load_or_explain(name: str) -> Any:
