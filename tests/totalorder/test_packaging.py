@@ -76,8 +76,8 @@ def test_importing_the_package_loads_no_heavy_modules() -> None:
     assert not imported_by("import totalorder; totalorder.Error") & (HEAVY | {"rich", "typer"})
 
 
-def test_setup_can_look_for_java_before_any_dependency_is_installed() -> None:
-    code = "import totalorder.errors, totalorder.local.java"
+def test_setup_can_find_java_and_fetch_jars_before_any_dependency_is_installed() -> None:
+    code = "import totalorder.jars, totalorder.local.java"
     subprocess.run([sys.executable, "-S", "-c", code], cwd=ROOT, check=True, timeout=120)
 
 
