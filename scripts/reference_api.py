@@ -9,6 +9,7 @@ import re
 import textwrap
 from collections.abc import Iterator
 from importlib import import_module
+from pathlib import Path
 from types import ModuleType
 from typing import Any
 
@@ -16,6 +17,7 @@ from reference_markdown import SECTION, docstring, one_line
 
 import totalorder
 import totalorder.subscriber
+from totalorder._native import source_of
 
 SECTIONS = {
     "Services": ("Service", "State"),
@@ -84,7 +86,7 @@ _INTERNAL_METHODS = {
     "TypedEvent": {"of"},
 }
 """Methods that only the library itself calls."""
-_INTERNAL_BASES = {"EventStream", "AsyncStream"}
+_INTERNAL_BASES = {"EventStream", "AsyncStream", "OpenRows"}
 _TEST_ARGUMENTS = {"transport", "live_transport", "clock", "wall_clock", "nonce"}
 _HIDDEN = {"self", "cls", *_TEST_ARGUMENTS}
 _WIDTH = 100
@@ -144,8 +146,14 @@ def inherited(thing: Any) -> Iterator[Function]:
     """Yield the methods that a class takes from a base class without a section of its own."""
     for base in getattr(thing, "__bases__", ()):
         if base.__name__ in _INTERNAL_BASES:
-            members = ast.iter_child_nodes(ast.parse(inspect.getsource(base)).body[0])
+            members = ast.iter_child_nodes(class_of(base))
             yield from (each for each in members if isinstance(each, Function) and each.name not in vars(thing))
+
+
+def class_of(cls: type) -> ast.ClassDef:
+    """Return the definition of a class, which `inspect` cannot find if it is compiled."""
+    tree = ast.parse(source_of(cls.__module__, Path(__file__).parents[1]).read_text(encoding="utf-8"))
+    return next(each for each in tree.body if isinstance(each, ast.ClassDef) and each.name == cls.__name__)
 
 
 def signature(node: Function) -> str:

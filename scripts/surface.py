@@ -142,7 +142,7 @@ def _class_facts(name: str, cls: type) -> Facts:
             if member.startswith("_") and member not in _PROTOCOL_METHODS:
                 continue
             value = inspect.getattr_static(cls, member, None)
-            if isinstance(value, classmethod | staticmethod) or inspect.isfunction(value):
+            if isinstance(value, classmethod | staticmethod) or (inspect.isroutine(value) and callable(value)):
                 yield from _callable_facts(f"{name}.{member}", getattr(cls, member))
             elif isinstance(value, property | cached_property) or not callable(value):
                 yield f"{name}.{member}", "attribute"

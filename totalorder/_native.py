@@ -17,6 +17,7 @@ MODULES = (
     "totalorder.kafka.decoding.kernel",
     "totalorder.sequencer.wire.loops.kernel",
     "totalorder.service.digests",
+    "totalorder.service.open_rows",
     "totalorder.subscriber.live.ordering.run_kernel",
     "totalorder.subscriber.live.ordering.slice_kernel",
 )

@@ -8,15 +8,12 @@ from typing import Any
 
 from totalorder.bench.harness.deployment import Deployment
 from totalorder.bench.harness.load import fast_producer, flush
+from totalorder.bench.replicas.variants import FUNDS
 from totalorder.bench.services.bank import Payment
 
-FUNDS = 10**8
-"""An account's first deposit. No run spends it, so the order of concurrent transfers cannot change their results."""
 _OVERDRAFT = 10**9 - 1
 _SPECIAL_EVERY = 100
 """Of this many transfers, one is an overdraft and one repeats an earlier id."""
-LIMIT = FUNDS + 600
-"""What an account may receive in all, if the bank has a limit."""
 OLD_GROUP, OLD_AMOUNT = 10, 50
 """How many of the `old_rows` each account has received, and their amount."""
 _FLUSH_EVERY, FLUSH_S = 100_000, 300.0

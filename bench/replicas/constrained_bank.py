@@ -7,7 +7,7 @@ from fastapi.responses import JSONResponse
 
 import totalorder as to
 from totalorder.bench.replicas.constrained_models import PARSERS, Base, Deposit, Transfer, pay
-from totalorder.bench.replicas.plan import Program
+from totalorder.bench.replicas.variants import Program
 from totalorder.bench.replicas.workers import consume, new_service, topic
 
 TRANSFERS = topic("transfers")

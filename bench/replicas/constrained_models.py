@@ -8,8 +8,7 @@ from sqlalchemy import BigInteger, CheckConstraint, ForeignKey, String, func, se
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, relationship
 
 from totalorder.bench.replicas import models
-from totalorder.bench.replicas.backlogs import LIMIT
-from totalorder.bench.replicas.plan import Feature
+from totalorder.bench.replicas.variants import LIMIT, Feature
 
 _FEATURE = environ.get("FEATURE")
 _VARIANTS: dict[str | None, dict[str, Any]] = {

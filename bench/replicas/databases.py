@@ -4,9 +4,10 @@ from sqlalchemy.dialects import postgresql
 from sqlalchemy.schema import CreateIndex, CreateTable
 
 from totalorder.bench.replicas import constrained_models, features
-from totalorder.bench.replicas.backlogs import FUNDS, OLD_AMOUNT, OLD_GROUP, Backlog
+from totalorder.bench.replicas.backlogs import OLD_AMOUNT, OLD_GROUP, Backlog
 from totalorder.bench.replicas.models import SCHEMA
-from totalorder.bench.replicas.plan import Contender, Feature, Plan, Program
+from totalorder.bench.replicas.plan import Contender, Plan
+from totalorder.bench.replicas.variants import FUNDS, Feature, Program
 from totalorder.bench.services.stores import Stores, database_of
 
 _ACCOUNTS = "INSERT INTO accounts SELECT 'account' || n, {balance} FROM generate_series(0, {accounts} - 1) AS n;"

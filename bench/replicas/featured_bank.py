@@ -6,7 +6,7 @@ from os import environ
 import totalorder as to
 from totalorder.bench.replicas.bank import DEPOSITS, TRANSFERS, pay
 from totalorder.bench.replicas.models import Account, Base, Deposit, Transfer
-from totalorder.bench.replicas.plan import Feature
+from totalorder.bench.replicas.variants import Feature
 from totalorder.bench.replicas.workers import new_service
 
 FEATURE = Feature(environ["FEATURE"])

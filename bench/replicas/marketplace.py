@@ -11,7 +11,7 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, rela
 
 import totalorder as to
 from totalorder.bench.replicas.market_backlog import MAX_LOTS, MAX_OPEN
-from totalorder.bench.replicas.plan import Program
+from totalorder.bench.replicas.variants import Program
 from totalorder.bench.replicas.workers import consume, new_service, topic
 
 _PAID = f"{environ['SERVICE']}.paid"

@@ -1,12 +1,12 @@
 """What `bench replicas` measures. A new ratio needs only a new Row."""
 
 from dataclasses import dataclass, replace
-from enum import StrEnum
 from typing import Any
 
 from totalorder.bench.harness.outcome import Size
 from totalorder.bench.replicas.backlogs import OLD_GROUP, Backlog
 from totalorder.bench.replicas.market_backlog import MarketBacklog
+from totalorder.bench.replicas.variants import Feature, Program
 
 DEFAULT_PARTS = (
     "backlog",
@@ -25,36 +25,6 @@ DEFAULT_PARTS = (
     "compare",
 )
 PARTS = (*DEFAULT_PARTS, "memory", "rows", "quix", "against")
-
-
-class Program(StrEnum):
-    """The implementations of the bank."""
-
-    SERVICE = "service"
-    EARLIER = "earlier service"
-    RELATED = "service with relationships"
-    ORM_CONSUMER = "orm consumer"
-    HANDLER = "handler"
-    CONSUMER = "consumer"
-    ORM = "orm"
-    SQL = "sql"
-    QUIX = "quix"
-
-
-class Feature(StrEnum):
-    """What featured_bank.py does besides its payments, or the variant of the constrained bank."""
-
-    NONE = "no feature"
-    NO_DIGESTS = "no digests"
-    OUTPUTS = "outputs"
-    IDLE_TIMERS = "idle timers"
-    NEW_TIMERS = "new timers"
-    DUE_TIMERS = "due timers"
-    COMPARISON = "comparison"
-    CONSTRAINTS = "constraints"
-    CASCADES = "cascades"
-    DEFERRED = "deferred keys"
-    LIMIT = "limit"
 
 
 @dataclass(frozen=True)

@@ -8,7 +8,7 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, Session, WriteOnlyMapped, ma
 
 from totalorder.bench.replicas.models import Deposit, Transfer
 from totalorder.bench.replicas.plain_consumer import PARSERS
-from totalorder.bench.replicas.plan import Program
+from totalorder.bench.replicas.variants import Program
 from totalorder.bench.replicas.workers import consume, new_service, topic
 
 

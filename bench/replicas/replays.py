@@ -5,9 +5,10 @@ from collections.abc import Iterable
 from functools import cache
 from itertools import chain
 
-from totalorder.bench.replicas.backlogs import LIMIT, OLD_AMOUNT, OLD_GROUP, Backlog, Tables
+from totalorder.bench.replicas.backlogs import OLD_AMOUNT, OLD_GROUP, Backlog, Tables
 from totalorder.bench.replicas.market_backlog import MarketBacklog
-from totalorder.bench.replicas.plan import Contender, Feature
+from totalorder.bench.replicas.plan import Contender
+from totalorder.bench.replicas.variants import LIMIT, Feature
 from totalorder.bench.services.bank import Payment, replay
 
 NEW_PAYMENTS = "payments WHERE id >= 'p'"

@@ -22,8 +22,9 @@ from totalorder.bench.replicas import features, quix, wrk
 from totalorder.bench.replicas.backlogs import Tables
 from totalorder.bench.replicas.databases import Databases
 from totalorder.bench.replicas.market_backlog import MarketBacklog
-from totalorder.bench.replicas.plan import Contender, Feature, Plan, Program
+from totalorder.bench.replicas.plan import Contender, Plan
 from totalorder.bench.replicas.replays import BALANCES, tables_after, tables_with
+from totalorder.bench.replicas.variants import Feature, Program
 from totalorder.bench.services.plan import Figures
 from totalorder.bench.services.stores import Stores, database_of
 from totalorder.errors import Error

@@ -6,8 +6,6 @@ import time
 from collections.abc import Callable
 from typing import Any, TypeVar
 
-import structlog
-
 from totalorder.errors import BrokerUnavailable
 
 T = TypeVar("T")
@@ -112,6 +110,8 @@ def retry_until(ask: Callable[[], T], bound_s: float, stopping: threading.Event)
             if left_s <= 0 or stopping.wait(min(_RETRY_S, left_s)):
                 raise
             if not warned:
+                import structlog  # it would add a tenth of a second to the start of every Service
+
                 structlog.get_logger().warning(
                     "the broker does not answer", reason=error.what, gives_up_in_s=round(left_s)
                 )

@@ -11,7 +11,7 @@ crashes, takeovers, the machine or the date.
 | `program` | What the application's code declares: handlers, timers, outputs and rules |
 | `batches/` | Apply the events, ticks and switches of one transaction |
 | `handlers`, `requests` | A handler's payload and result, and the ids that make a request take effect once |
-| `state`, `run`, `scratch` | What a handler sees: the changes of one event. `scratch` is a State for tests. |
+| `state`, `open_rows`, `run` | What a handler sees: the changes of one event. `scratch` is a State for tests. |
 | `sessions/` | The same on a real SQLAlchemy Session |
 | `rows/` | The application's models, and the rows of one transaction |
 | `own_tables` | The service's tables for requests, counters, timers and the outbox |

@@ -14,6 +14,7 @@ from sqlalchemy.orm import Session
 
 from totalorder.kafka.topic_names import check_topic_name
 from totalorder.service.handlers import Handler
+from totalorder.service.open_rows import Effect
 from totalorder.service.outbox import Output, outputs_in, records_of
 from totalorder.service.own_tables import OwnTables
 from totalorder.service.rows.catalog import Constraints
@@ -26,7 +27,7 @@ from totalorder.service.rows.workspace import Workspace
 from totalorder.service.run import Run
 from totalorder.service.sessions.connection import EventConnection
 from totalorder.service.sessions.state import SessionState
-from totalorder.service.state import EPOCH, Effect
+from totalorder.service.state import EPOCH
 from totalorder.service.timers import check_timer_name, name_and_key
 from totalorder.subscriber.event import Event
 

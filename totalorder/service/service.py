@@ -10,7 +10,6 @@ import time
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, asynccontextmanager, nullcontext, suppress
 from dataclasses import replace
-from functools import partial
 from operator import methodcaller
 from typing import Any, TypeVar
 from uuid import uuid4
@@ -43,7 +42,6 @@ from totalorder.service.timers import check_timer_name
 from totalorder.service.values import ValueChanged, to_json
 from totalorder.service.worker.callers import Caller
 from totalorder.service.worker.database import Database
-from totalorder.service.worker.publisher import Record
 from totalorder.service.worker.supervisor import Worker
 from totalorder.sites.federation import Site
 from totalorder.subscriber.event import Event
@@ -481,9 +479,8 @@ class Service:
         if not worker.reads(topic):
             await _await_topic(worker, topic, timeout_s)
 
-        with worker.callers.waiting(request.id, len(value or b"")) as caller:
-            settle = partial(worker.callers.note_published, caller)
-            worker.publisher.publish(Record(topic, key, value, headers, settle, lambda: not caller.outcome.cancelled()))
+        with Caller(worker.callers, request.id, topic, key, value, headers) as caller:
+            worker.publisher.publish(caller)
             row = await _await_row(worker, caller, request, timeout_s)
 
         digest = digest_of(topic, value)

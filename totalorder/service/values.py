@@ -13,6 +13,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from datetime import UTC, datetime
 from decimal import Context, Decimal
+from json.encoder import encode_basestring_ascii
 from typing import Any
 
 import pydantic_core
@@ -231,6 +232,8 @@ def _canonical(value: Any) -> str:
     """Return a value's JSON in one spelling."""
     if type(value) is int:
         return str(value)
+    if type(value) is str:
+        return encode_basestring_ascii(value)
     if type(value) in _PLAIN:
         return json.dumps(value)
     if isinstance(value, dict):

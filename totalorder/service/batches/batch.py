@@ -140,7 +140,7 @@ class Batch(ABC):
         self.kept.write()
         calls.outbox.write()
         calls.counters.put()
-        self._workspace.flush()
+        self._workspace.finish()
         if self._log is not None:
             self._log.expire()
 

@@ -18,6 +18,7 @@ from totalorder.service.digests import mix, of_changes, of_result, of_value
 from totalorder.service.handlers import LAZY_RESULTS, Handler, encode_result, rejection_of
 from totalorder.service.history.records import Topics
 from totalorder.service.history.sums import Keys
+from totalorder.service.open_rows import Effect
 from totalorder.service.outbox import Outbox
 from totalorder.service.own_tables import RULES, Counters
 from totalorder.service.program import Program
@@ -29,7 +30,7 @@ from totalorder.service.rows.workspace import Workspace
 from totalorder.service.run import Interrupt, Run
 from totalorder.service.sessions.connection import EventConnection
 from totalorder.service.sessions.state import SessionState
-from totalorder.service.state import Effect, State
+from totalorder.service.state import State
 from totalorder.service.timers import TimerLog
 from totalorder.subscriber.batch import EventBatch
 from totalorder.subscriber.event import Event

@@ -20,7 +20,7 @@ from totalorder.service.log import LOG
 from totalorder.service.own_tables import RULES, UNCOMPARED_COLUMNS, UNCOMPARED_COUNTERS
 from totalorder.service.settings import Settings
 from totalorder.service.worker.database import Database
-from totalorder.service.worker.publisher import Publisher, Record
+from totalorder.service.worker.publisher import OwnRecord, Publisher
 from totalorder.subscriber.event import describe_error
 
 _OPEN_S = 3.0
@@ -146,14 +146,14 @@ class Comparer:
     def _report(self, response: _Response, **fields: Any) -> None:
         settings = self._settings
 
-        def settle(error: Error | None) -> None:
-            if error is not None:
-                LOG.warning("replica %r cannot publish its report: %s", settings.id, error)
+        def settle(outcome: int | Error) -> None:
+            if isinstance(outcome, Error):
+                LOG.warning("replica %r cannot publish its report: %s", settings.id, outcome)
 
         value = own_topic.encode(
             settings.name, own_topic.REPORT, request=response.message["request"], replica=settings.id, **fields
         )
-        self._publisher.publish(Record(response.topic, settings.name.encode(), value, [], settle, lambda: True))
+        self._publisher.publish(OwnRecord(response.topic, settings.name, value, settle))
 
 
 def _check_cancellation(response: _Response) -> None:

@@ -209,7 +209,7 @@ class Loader:
 
 
 def _missing(lookup: Lookup, keys: Iterable[Any]) -> list[Any]:
-    return list(dict.fromkeys(filterfalse(lookup.known.__contains__, keys)))
+    return list(dict.fromkeys(filterfalse(lookup.known.__contains__, keys) if lookup.known else keys))
 
 
 @lru_cache(1_024)

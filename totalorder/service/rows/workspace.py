@@ -60,6 +60,11 @@ class Workspace(Writer):
         self.must_stage |= constraints.is_checked
         self.is_deferred |= constraints.is_deferred
 
+    def finish(self) -> None:
+        """Write all kept changes, and drop the rows while PostgreSQL works on them."""
+        with self.flushing():
+            self.loader.forget(self.by_table.values())
+
     def close(self) -> None:
         """Also drop the rows and break the cycles of references, so that nothing waits for a full collection."""
         super().close()

@@ -210,11 +210,18 @@ class Writer:
 
     def flush(self) -> None:
         """Write all kept changes."""
+        with self.flushing():
+            pass
+
+    @contextmanager
+    def flushing(self) -> Iterator[None]:
+        """Send all kept changes, and wait for the database after a block."""
         self._leave_to_inserts(self.by_name.values())
         self.check_assumed()
         with statements.pipeline(self.connection):
             self.flush_models()
             _write(self.connection, {}, self._take(self._own))
+            yield
 
     def flush_models(self) -> None:
         """Write the kept changes of the application's tables."""
@@ -234,7 +241,7 @@ class Writer:
                 continue
             for unique in rows.constraints.provable.uniques:
                 if pairs := self.assumed.pop((unique.name, unique.holders), None):
-                    inserted = filter(None, map(rows.known.__getitem__, rows.merged))
+                    inserted = _merged_changes(rows)[0]
                     pairs.difference_update(zip(map(unique.value_of, inserted), repeat(0)))
                 if pairs:
                     self.assumed[unique.name, unique.holders] = pairs
@@ -275,15 +282,7 @@ class Writer:
         writes: list[_Write] = []
         last: list[_Write] = []
         for rows in tables:
-            inserted, updated, deleted = [], [], []
-            for key, before in rows.merged.items():
-                if (after := rows.known[key]) is None:
-                    if before is not None:
-                        deleted.append(before)
-                elif before is None:
-                    inserted.append(after)
-                elif rows.table.value_names:
-                    updated.append(after)
+            inserted, updated, deleted = _merged_changes(rows)
             rows.note_written()
 
             (last if rows.constraints.is_referenced else writes).append(_Write(rows.table, "delete", deleted))
@@ -328,6 +327,24 @@ def _write(connection: Connection, assumed: Assumed, writes: Iterable[_Write], d
         statements.write(connection, table, action, names, rows, in_order=False)
     if deferred:
         statements.check_deferred(connection, deferred)
+
+
+def _merged_changes(rows: Rows) -> tuple[list[Stored], list[Stored], list[Stored]]:
+    """Return the rows to insert, to update and to delete."""
+    afters = map(rows.known.__getitem__, rows.merged)
+    if not any(rows.merged.values()):
+        return list(filter(None, afters)), [], []
+
+    inserted, updated, deleted = [], [], []
+    for before, after in zip(rows.merged.values(), afters, strict=True):
+        if after is None:
+            if before is not None:
+                deleted.append(before)
+        elif before is None:
+            inserted.append(after)
+        elif rows.table.value_names:
+            updated.append(after)
+    return inserted, updated, deleted
 
 
 def _has_deletions(rows: Rows) -> bool:

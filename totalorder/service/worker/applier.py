@@ -380,7 +380,7 @@ def _log_rejection(what: str, rejection: EventRejected) -> None:
 
 def _numbers_of(events: EventBatch[Event]) -> Sequence[int]:
     """Return the delivery numbers. They are consecutive unless a filter has dropped some."""
-    numbers = range(next(sequences_of(events)), events.sequence + 1)
+    numbers = range(events.split(1)[0].sequence, events.sequence + 1)
     return numbers if len(numbers) == len(events) else list(sequences_of(events))
 
 

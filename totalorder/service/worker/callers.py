@@ -8,9 +8,9 @@ import asyncio
 import threading
 import time
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import closing, contextmanager, suppress
-from typing import Any
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import closing, suppress
+from typing import Any, Self
 
 from sqlalchemy.exc import SQLAlchemyError
 
@@ -18,6 +18,7 @@ from totalorder.errors import Error, LimitExceeded
 from totalorder.service.rows import statements
 from totalorder.service.rows.tables import Stored
 from totalorder.service.worker.database import Database
+from totalorder.service.worker.publisher import Record
 from totalorder.subscriber.positions.sqlalchemy_pools import Connections
 
 MAX_BYTES = 32 << 20
@@ -28,18 +29,51 @@ _ACTIVE_POLL_S = 0.5
 _CLOSE_S = 2.0
 
 
-class Caller:
-    """One call. Only its event loop uses `outcome`."""
+class Caller(Record):
+    """One call, which waits during a `with` block. Only its event loop uses `outcome`.
 
-    __slots__ = ("id", "outcome", "published_at", "size", "uses")
+    It has few objects, because each one that waits makes the garbage collector run more often and for longer.
+    """
 
-    def __init__(self, request_id: str, size: int) -> None:
+    __slots__ = ("_callers", "id", "outcome", "published_at", "size", "uses")
+
+    def __init__(
+        self,
+        callers: "Callers",
+        request_id: str,
+        topic: str,
+        key: bytes | None,
+        value: bytes | None,
+        headers: list[tuple[str, bytes]],
+    ) -> None:
+        super().__init__(topic, key, value, headers)
+        self._callers = callers
         self.id = request_id
-        self.size = size
+        self.size = len(value or b"")
         self.outcome: asyncio.Future[Stored | BaseException] = asyncio.get_running_loop().create_future()
         self.published_at: float | None = None
         self.uses = 2
         """The call and the publisher. It counts against the limits until both are done."""
+
+    def __enter__(self) -> Self:
+        """The block must publish it. Raises LimitExceeded."""
+        self._callers.add(self)
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._callers.remove(self)
+
+    def is_wanted(self) -> bool:
+        """See Record."""
+        return not self.outcome.cancelled()
+
+    def settle(self, outcome: int | Error) -> None:
+        """See Record."""
+        self._callers.release(self)
+        if isinstance(outcome, Error):
+            _resolve([(self, outcome)])
+        else:
+            self.published_at = time.monotonic()
 
 
 class Callers:
@@ -62,32 +96,29 @@ class Callers:
         self._thread = threading.Thread(target=self._poll, name="totalorder-results", daemon=True)
         self._thread.start()
 
-    @contextmanager
-    def waiting(self, request_id: str, size: int) -> Iterator[Caller]:
-        """Register a call. The block must see to it that `note_published` is called. Raises LimitExceeded."""
-        caller = Caller(request_id, size)
+    def add(self, caller: Caller) -> None:
+        """Register a call. Raises LimitExceeded."""
         with self._changed:
             if self._end is not None:
                 raise Error(self._end.what, remedy=self._end.remedy)
-            if self._count >= self._max_waiting or (self._count and self._bytes + size > MAX_BYTES):
+            if self._count >= self._max_waiting or (self._count and self._bytes + caller.size > MAX_BYTES):
                 raise LimitExceeded(
                     f"The event was not published: {self._count:,} requests with {self._bytes:,} bytes are waiting",
                     remedy=f"Try again later. The limits are max_waiting and {MAX_BYTES >> 20} MiB",
                 )
             self._count += 1
-            self._bytes += size
-            self._waiting.setdefault(request_id, []).append(caller)
+            self._bytes += caller.size
+            self._waiting.setdefault(caller.id, []).append(caller)
             if len(self._waiting) == 1:
                 self._changed.notify()
 
-        try:
-            yield caller
-        finally:
-            with self._changed:
-                (others := self._waiting[request_id]).remove(caller)
-                if not others:
-                    del self._waiting[request_id]
-                self._release(caller)
+    def remove(self, caller: Caller) -> None:
+        """Note that a call has ended."""
+        with self._changed:
+            (others := self._waiting[caller.id]).remove(caller)
+            if not others:
+                del self._waiting[caller.id]
+            self._release(caller)
 
     def _release(self, caller: Caller) -> None:
         caller.uses -= 1
@@ -95,14 +126,10 @@ class Callers:
             self._count -= 1
             self._bytes -= caller.size
 
-    def note_published(self, caller: Caller, failure: Error | None) -> None:
+    def release(self, caller: Caller) -> None:
         """Note that Kafka has acknowledged a call's event, or that the publisher has given up."""
         with self._changed:
             self._release(caller)
-        if failure is None:
-            caller.published_at = time.monotonic()
-        else:
-            _resolve([(caller, failure)])
 
     def answer(self, rows: Sequence[Stored]) -> None:
         """Give these committed requests to those who wait for them."""

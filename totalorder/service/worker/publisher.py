@@ -2,8 +2,9 @@
 
 import queue
 import threading
+from abc import ABC, abstractmethod
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import Any
 
 from totalorder.errors import BrokerUnavailable, Error, LimitExceeded, OutcomeUnknown, SubscriptionEnded
 from totalorder.kafka.errors import refusal_of
@@ -13,19 +14,48 @@ _MESSAGE_S = 10.0
 _CLOSE_S = 2.0
 
 
-class Record(NamedTuple):
-    """An event to publish. `settle` is called once, in any thread, with None or with the reason of a failure.
+class Record(ABC):
+    """An event to publish."""
 
-    Before a None, `note_time` gets the record's timestamp.
-    """
+    __slots__ = ("headers", "key", "topic", "value")
 
-    topic: str
-    key: bytes | None
-    value: bytes | None
-    headers: list[tuple[str, bytes]]
-    settle: Callable[[Error | None], None]
-    is_wanted: Callable[[], bool]
-    note_time: Callable[[int], None] | None = None
+    def __init__(self, topic: str, key: bytes | None, value: bytes | None, headers: list[tuple[str, bytes]]) -> None:
+        self.topic = topic
+        self.key = key
+        self.value = value
+        self.headers = headers
+
+    @abstractmethod
+    def is_wanted(self) -> bool:
+        """Return whether it should still be sent."""
+
+    @abstractmethod
+    def settle(self, outcome: int | Error) -> None:
+        """Take the record's timestamp, or the reason of a failure. It is called once, in any thread."""
+
+
+class OwnRecord(Record):
+    """One of a service's own messages. `settle` gets its outcome."""
+
+    def __init__(
+        self,
+        topic: str,
+        service: str,
+        value: bytes,
+        settle: Callable[[int | Error], None],
+        is_wanted: Callable[[], bool] = lambda: True,
+    ) -> None:
+        super().__init__(topic, service.encode(), value, [])
+        self._settle = settle
+        self._is_wanted = is_wanted
+
+    def is_wanted(self) -> bool:
+        """See Record."""
+        return self._is_wanted()
+
+    def settle(self, outcome: int | Error) -> None:
+        """See Record."""
+        self._settle(outcome)
 
 
 class Publisher:
@@ -47,16 +77,15 @@ class Publisher:
 
     def publish_message(self, topic: str, service: str, value: bytes, is_wanted: Callable[[], bool]) -> int:
         """Publish one of a service's messages, and return its timestamp. Raises Error."""
-        times: list[int] = []
-        outcome: queue.SimpleQueue[Error | None] = queue.SimpleQueue()
-        self.publish(Record(topic, service.encode(), value, [], outcome.put, is_wanted, times.append))
+        outcomes: queue.SimpleQueue[int | Error] = queue.SimpleQueue()
+        self.publish(OwnRecord(topic, service, value, outcomes.put, is_wanted))
         try:
-            failure = outcome.get(timeout=_MESSAGE_S)
+            outcome = outcomes.get(timeout=_MESSAGE_S)
         except queue.Empty:
-            failure = BrokerUnavailable(f"Kafka has not confirmed a message within {_MESSAGE_S:g} s")
-        if failure is not None:
-            raise failure
-        return times[0]
+            outcome = BrokerUnavailable(f"Kafka has not confirmed a message within {_MESSAGE_S:g} s")
+        if isinstance(outcome, Error):
+            raise outcome
+        return outcome
 
     def close(self) -> None:
         """Disconnect. Records that are not acknowledged may or may not be written."""
@@ -83,9 +112,7 @@ class Publisher:
 
         def settle(outcome: Any) -> None:
             if not isinstance(outcome, Exception):
-                if record.note_time is not None:
-                    record.note_time(outcome.timestamp)
-                record.settle(None)
+                record.settle(outcome.timestamp)
                 return
             has_failed.set()
             unknown = OutcomeUnknown(f"Kafka has not confirmed the event: {type(outcome).__name__}")
