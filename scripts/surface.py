@@ -135,7 +135,7 @@ def _class_facts(name: str, cls: type) -> Facts:
             yield f"{name} is a {base.__name__}", "base class"
     if hasattr(cls, "model_fields"):
         return  # see settings_facts
-    if any({"__init__", "__new__"} & vars(base).keys() for base in own):
+    if any(inspect.isfunction(getattr(base, name)) for base in own for name in {"__init__", "__new__"} & {*vars(base)}):
         yield from _parameter_facts(name, cls)
     for base in own:
         for member in {*vars(base), *inspect.get_annotations(base)}:

@@ -54,7 +54,7 @@ def test_a_wrong_clock_fires_no_timer_early_and_delays_none(error_s, shop, monke
 
     wrong = SimpleNamespace(time=lambda: time.time() + error_s, monotonic=time.monotonic)
     monkeypatch.setattr("totalorder.service.worker.clients.time", wrong)
-    monkeypatch.setattr("kafka.record.default_records.time", wrong)  # the producer's own timestamps
+    monkeypatch.setattr("totalorder.kafka.producing.idempotent.time", wrong)  # the producer's own timestamps
     with running(shop.service("a", schedule)) as service:
         wait_until(lambda: service.ready, "the service runs")
         set_ms = shop.publish({"soon": 1, "later": 3_600})

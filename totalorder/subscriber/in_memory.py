@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Collection
 from contextlib import AbstractContextManager
+from threading import Event
 from typing import Any, Protocol, TypeVar
 
 from totalorder.errors import SettingsError
@@ -29,8 +30,8 @@ class ServiceClients(Protocol):
     def transport(self, prompt: Collection[str]) -> Transport:
         """Return a client that reads these topics without a delay."""
 
-    def producer(self) -> Any:
-        """Return an idempotent KafkaProducer."""
+    def producer(self, cancelled: Event) -> Any:
+        """Return an IdempotentProducer."""
 
     def state_writer(self, topic: str) -> Any:
         """Return a StateWriter."""

@@ -4,10 +4,10 @@ import threading
 import time
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
-from types import SimpleNamespace
 from typing import Any
 
 from totalorder.errors import SettingsError
+from totalorder.kafka.producing.idempotent import Record
 from totalorder.kafka.producing.writer import TransactionLost
 from totalorder.kafka.transport import Transport
 from totalorder.testing.cluster import Cluster, MemoryClients
@@ -79,7 +79,7 @@ class Broker:
         """See ServiceClients."""
         return MemoryClients(self.cluster, "").transport()
 
-    def producer(self) -> "_Producer":
+    def producer(self, cancelled: threading.Event) -> "_Producer":  # noqa: ARG002
         """See ServiceClients."""
         return _Producer(self)
 
@@ -119,12 +119,15 @@ class _Producer:
     def __init__(self, broker: Broker) -> None:
         self._broker = broker
 
-    def send(self, topic: str, value: bytes | None, key: bytes | None, headers: Any) -> Any:
+    def send(self, record: Record) -> None:
         time_ms = self._broker.now_ms()
-        self._broker.publish(topic, value, key=key, headers=headers, timestamp_ms=time_ms)
-        return SimpleNamespace(add_both=lambda settle: settle(SimpleNamespace(timestamp=time_ms)))
+        self._broker.publish(record.topic, record.value, key=record.key, headers=record.headers, timestamp_ms=time_ms)
+        record.settle(time_ms)
 
-    def close(self, timeout: float) -> None:
+    def exchange(self) -> None:
+        """Nothing waits."""
+
+    def close(self) -> None:
         """There is no connection."""
 
 

@@ -89,7 +89,7 @@ class Brokers:
                 if self._is_overdue():
                     raise
                 if not (is_busy := isinstance(error, _Busy)):
-                    self._cluster, self._coordinators = None, {}
+                    self.forget_addresses()
             time.sleep(pause_s * _BUSY_SHARE if is_busy else pause_s)
             pause_s = min(_LONGEST_PAUSE_S, 1.5 * pause_s)
 
@@ -100,6 +100,11 @@ class Brokers:
         return self._left_s <= 0 or self._cancelled.is_set()
 
     # --- addresses ----------------------------------------------------------------------------------------------------
+
+    def forget_addresses(self) -> None:
+        """Makes the next request find its leader or coordinator again."""
+        self._cluster = None
+        self._coordinators = {}
 
     def described(self, names: Set[str]) -> Cluster:
         """Returns metadata with those of the topics that exist. Raises Refused if one was deleted."""
@@ -150,11 +155,11 @@ class Brokers:
 
     def send(self, address: Address, api: Api, *fields: object) -> BrokerConnection:
         """Starts a request with the transactional id and these fields."""
-        return self._start(address, api, self._id, *fields)
+        return self.start(address, api, self._id, *fields)
 
     def request(self, address: Address, api: Api, **fields: object) -> Any:
         """Returns the response to a request with these fields."""
-        return self.receive(self._start(address, api, **fields), api)
+        return self.receive(self.start(address, api, **fields), api)
 
     def version(self, address: Address, api: Api) -> int:
         """Returns the version in which a request is sent to a broker."""
@@ -171,7 +176,8 @@ class Brokers:
             self._wires[address] = self._connector.open(address, self._connect_s)
         return self._wires[address]
 
-    def _start(self, address: Address, api: Api, *fields: object, **named: object) -> BrokerConnection:
+    def start(self, address: Address, api: Api, *fields: object, **named: object) -> BrokerConnection:
+        """Starts a request with these fields."""
         wire = self._wire_to(address)
         request = _message_class(api, wire.version(api), "Request")(*fields, **named)
         request.with_header(client_id=self._metadata.client_id)

@@ -33,7 +33,7 @@ from totalorder.kafka.producing.rows import ANY_PARTITION, Row, frame_rows
 from totalorder.kafka.producing.spans import Spans, concatenated
 from totalorder.kafka.topic_ids import NamedPartition
 
-_ALL_REPLICAS = -1
+ALL_REPLICAS = -1
 _NEW_TOPIC_S, _NEW_PARTITION_S = 30.0, 1.0
 """How long a record waits for its topic or its partition to appear."""
 _REQUEST_BYTES = 4 << 20
@@ -236,17 +236,17 @@ class BatchProducer:
             self._add_partitions(new)
         for address, places in leaders.items():
             batches = self._batches(places)
-            data = _by_topic(batches, batches.get)
+            data = by_topic(batches, batches.get)
             self._unanswered.update(batches)
-            self._flights.append(self._brokers.send(address, PRODUCE, _ALL_REPLICAS, REQUEST_MS, data))
+            self._flights.append(self._brokers.send(address, PRODUCE, ALL_REPLICAS, REQUEST_MS, data))
 
     def _add_partitions(self, new: set[NamedPartition]) -> None:
         response = self._brokers.request_coordinator(
-            ADD_PARTITIONS, *self._author, _by_topic(new, attrgetter("partition"))
+            ADD_PARTITIONS, *self._author, by_topic(new, attrgetter("partition"))
         )
         failed = {
             each.partition_error_code: topic.name
-            for topic in response.results_by_topic_v3_and_below
+            for topic in response.resultsby_topic_v3_and_below
             for each in topic.results_by_partition
             if each.partition_error_code
         }
@@ -296,5 +296,6 @@ class BatchProducer:
         self._topic_bytes[at.topic] = min(max_bytes, self._topic_bytes.get(at.topic, max_bytes))
 
 
-def _by_topic(places: Iterable[NamedPartition], entry: Callable[[NamedPartition], Any]) -> list[tuple[str, list[Any]]]:
+def by_topic(places: Iterable[NamedPartition], entry: Callable[[NamedPartition], Any]) -> list[tuple[str, list[Any]]]:
+    """Groups an entry for each partition by topic."""
     return [(topic, list(map(entry, own))) for topic, own in groupby(sorted(places), attrgetter("topic"))]

@@ -15,10 +15,10 @@ from typing import Any, Self
 from sqlalchemy.exc import SQLAlchemyError
 
 from totalorder.errors import Error, LimitExceeded
+from totalorder.kafka.producing.idempotent import Record
 from totalorder.service.rows import statements
 from totalorder.service.rows.tables import Stored
 from totalorder.service.worker.database import Database
-from totalorder.service.worker.publisher import Record
 from totalorder.subscriber.positions.sqlalchemy_pools import Connections
 
 MAX_BYTES = 32 << 20

@@ -1,5 +1,6 @@
 """A worker's clock, and its Kafka clients besides the subscriber. `totalorder.testing` has the other implementation."""
 
+import threading
 import time
 from collections.abc import Callable, Collection, Mapping
 from contextlib import AbstractContextManager, closing, nullcontext
@@ -7,8 +8,8 @@ from typing import Any
 
 from totalorder.errors import SettingsError
 from totalorder.kafka.builtin.transport import BuiltinTransport
-from totalorder.kafka.kafka_python import clients
 from totalorder.kafka.kafka_python.topic_creation import APPEND_TIME, TIMESTAMP_TYPE
+from totalorder.kafka.producing.idempotent import IdempotentProducer
 from totalorder.kafka.producing.inspector import TopicInspector
 from totalorder.kafka.producing.state import StateWriter
 from totalorder.kafka.service_topics import create_service_topics
@@ -16,7 +17,6 @@ from totalorder.kafka.transport import Transport
 from totalorder.subscriber.in_memory import ServiceClients, memory_service_clients
 
 _REQUEST_S = 10.0
-_BLOCK_MS = 5_000
 _TRANSACTION_MS = 15_000
 """If all replicas die, an open transaction blocks the outputs' consumers for this long."""
 
@@ -49,9 +49,9 @@ class KafkaClients:
         """See ServiceClients."""
         return BuiltinTransport(self.servers, self._kafka, prompt=prompt, outage_timeout_s=_REQUEST_S)
 
-    def producer(self) -> Any:
+    def producer(self, cancelled: threading.Event) -> IdempotentProducer:
         """See ServiceClients."""
-        return clients.producer(self.servers, self._kafka, max_block_ms=_BLOCK_MS)
+        return IdempotentProducer(self.servers, self._kafka, cancelled)
 
     def state_writer(self, topic: str) -> StateWriter:
         """See ServiceClients."""

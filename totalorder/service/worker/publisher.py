@@ -1,37 +1,19 @@
-"""Publishes the events of `submit`. Its thread keeps connecting and waiting for metadata from the event loop."""
+"""Publishes the events of `submit`. Its thread sends all that have gathered in one request to each broker."""
 
+import logging
 import queue
 import threading
-from abc import ABC, abstractmethod
 from collections.abc import Callable
 from typing import Any
 
-from totalorder.errors import BrokerUnavailable, Error, LimitExceeded, OutcomeUnknown, SubscriptionEnded
-from totalorder.kafka.errors import refusal_of
+from totalorder.errors import BrokerUnavailable, Error, SubscriptionEnded
+from totalorder.kafka.producing.idempotent import Record
+from totalorder.service.log import log_failure
+from totalorder.subscriber.event import describe_error
 from totalorder.subscriber.in_memory import ServiceClients
 
 _MESSAGE_S = 10.0
-_CLOSE_S = 2.0
-
-
-class Record(ABC):
-    """An event to publish."""
-
-    __slots__ = ("headers", "key", "topic", "value")
-
-    def __init__(self, topic: str, key: bytes | None, value: bytes | None, headers: list[tuple[str, bytes]]) -> None:
-        self.topic = topic
-        self.key = key
-        self.value = value
-        self.headers = headers
-
-    @abstractmethod
-    def is_wanted(self) -> bool:
-        """Return whether it should still be sent."""
-
-    @abstractmethod
-    def settle(self, outcome: int | Error) -> None:
-        """Take the record's timestamp, or the reason of a failure. It is called once, in any thread."""
+_CLOSE_S, _CANCEL_S = 2.0, 0.5
 
 
 class OwnRecord(Record):
@@ -59,17 +41,15 @@ class OwnRecord(Record):
 
 
 class Publisher:
-    """An idempotent producer with acks=all, which connects for its first record. Its callers bound the queue."""
+    """It connects for its first record. Its callers bound the queue."""
 
     def __init__(self, clients: ServiceClients) -> None:
         self._clients = clients
         self._queue: queue.SimpleQueue[Record | None] = queue.SimpleQueue()
+        self._cancelled = threading.Event()
+        self._producer: Any = None
         self._thread = threading.Thread(target=self._run, name="totalorder-publisher", daemon=True)
         self._thread.start()
-
-        self._producer: Any = None
-        self._has_failed = threading.Event()
-        """A producer fails every write after one that Kafka has rejected, so it is then replaced."""
 
     def publish(self, record: Record) -> None:
         """Queue a record after the earlier ones. Safe in any thread."""
@@ -91,48 +71,53 @@ class Publisher:
         """Disconnect. Records that are not acknowledged may or may not be written."""
         self._queue.put(None)
         self._thread.join(_CLOSE_S)
+        self._cancelled.set()
+        self._thread.join(_CANCEL_S)
 
     def _run(self) -> None:
-        while (record := self._queue.get()) is not None:
-            try:
-                if not record.is_wanted():
-                    raise SubscriptionEnded("The caller has stopped waiting")
+        wait_s: float | None = None
+        while (records := self._take(wait_s)) is not None:
+            for record in records:
                 self._send(record)
-            except Exception as error:
-                record.settle(self._unsent(record, error))
+            wait_s = self._exchange()
+
+        while wait_s is not None and not self._cancelled.wait(wait_s):
+            wait_s = self._exchange()
         self._disconnect()
 
+    def _take(self, wait_s: float | None) -> list[Record] | None:
+        """Return the queued records, or None after the last."""
+        try:
+            records = [self._queue.get(timeout=wait_s)]
+        except queue.Empty:
+            return []
+        records += [self._queue.get() for _ in range(self._queue.qsize())]
+        if records[0] is None:
+            return None
+        if None in records:
+            self._queue.put(None)
+        return [record for record in records if record is not None]
+
     def _send(self, record: Record) -> None:
-        if self._has_failed.is_set():
+        try:
+            if not record.is_wanted():
+                raise SubscriptionEnded("The caller has stopped waiting")
+            self._producer = self._producer or self._clients.producer(self._cancelled)
+            self._producer.send(record)
+        except Error as error:
+            record.settle(error)
+        except Exception as error:
+            record.settle(Error(f"The event was not published to {record.topic}: {describe_error(error)}"))
+
+    def _exchange(self) -> float | None:
+        try:
+            return None if self._producer is None else self._producer.exchange()
+        except Exception as error:  # the thread must go on, or every later request would wait in vain
+            log_failure(logging.WARNING, "the producer of the requests has failed, and is replaced", error)
             self._disconnect()
-        if self._producer is None:
-            self._has_failed = threading.Event()
-            self._producer = self._clients.producer()
-        has_failed = self._has_failed
-
-        def settle(outcome: Any) -> None:
-            if not isinstance(outcome, Exception):
-                record.settle(outcome.timestamp)
-                return
-            has_failed.set()
-            unknown = OutcomeUnknown(f"Kafka has not confirmed the event: {type(outcome).__name__}")
-            record.settle(self._unsent(record, outcome) if refusal_of(outcome) == "too_large" else unknown)
-
-        self._producer.send(record.topic, record.value, record.key, record.headers).add_both(settle)
-
-    def _unsent(self, record: Record, error: Exception) -> Error:
-        """Return the error for a record that is certainly not in Kafka."""
-        if isinstance(error, Error):
-            return error
-        if refusal_of(error) == "too_large":
-            what = f"Kafka does not accept an event of {len(record.value or b''):,} bytes in {record.topic}"
-            return LimitExceeded(what, remedy="Send less, or raise max.message.bytes and max.request.size")
-        return BrokerUnavailable(
-            f"The event was not published to {record.topic} at {self._clients.servers}: {type(error).__name__}",
-            remedy="Check that the brokers run, and that the topic exists and may be written",
-        )
+            return None
 
     def _disconnect(self) -> None:
         producer, self._producer = self._producer, None
         if producer is not None:
-            producer.close(timeout=_CLOSE_S)
+            producer.close()
