@@ -86,15 +86,17 @@ def test_a_batch_whose_response_is_lost_is_stored_once(broker, new_topic, monkey
             raise wire.lost("the response was lost")
         return response
 
-    monkeypatch.setattr(Brokers, "receive", lose_first)
     with connected(broker.bootstrap_servers) as producer:
+        send(producer, topic, b"the leader is ready")
+        flush(producer)
+        monkeypatch.setattr(Brokers, "receive", lose_first)
         first = send(producer, topic, b"first")
         assert producer.exchange() is not None
         second = send(producer, topic, b"second")
         flush(producer)
 
     assert (first.kind, second.kind) == (int, int)
-    assert [it.value for it in stored(broker.bootstrap_servers, topic)] == [b"first", b"second"]
+    assert [it.value for it in stored(broker.bootstrap_servers, topic)[1:]] == [b"first", b"second"]
 
 
 @pytest.mark.broker
