@@ -314,7 +314,7 @@ def _comparison_lines(comparison: "Comparison") -> Iterator[str]:
 
     for replica, report in reports.items():
         yield _replica_line(report, findings.rows.get(replica), max(map(len, reports)))
-    if any(failure.startswith("No response") for failure in failures):
+    if any(report.is_silent for report in reports.values()):
         yield _NO_RESPONSE
 
     if findings.differences:

@@ -25,7 +25,6 @@ from totalorder.subscriber.event import Event
 from totalorder.subscriber.payloads import is_registry_failure
 
 MAX_RESULT_BYTES = 65_535
-MAX_REASON_CHARS = 1_000
 LAZY_RESULTS = frozenset((CoroutineType, AsyncGeneratorType, GeneratorType))
 """The types of what a function returns before it has run. See `Handler.check_has_run`."""
 _PLAIN_FUNCTION = "Define it with `def`, and without `yield`. It does no I/O, because it may run several times"

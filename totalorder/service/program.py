@@ -8,6 +8,7 @@ from sqlalchemy import Dialect
 
 from totalorder.errors import Error
 from totalorder.service.batches.prefetch import Prefetcher
+from totalorder.service.batches.waits import NeedsRelease
 from totalorder.service.handlers import Handler
 from totalorder.service.log import LOG
 from totalorder.service.own_tables import OwnTables
@@ -15,7 +16,6 @@ from totalorder.service.rows.models import Models
 from totalorder.service.rows.plans import Plans
 from totalorder.service.rows.queries import dialect_for_handlers
 from totalorder.service.settings import Settings
-from totalorder.service.worker.chore import NeedsRelease
 
 
 class RulesUnknown(NeedsRelease):

@@ -22,7 +22,6 @@ from typing import NamedTuple
 from sqlalchemy import func, select
 
 from totalorder.errors import EventRejected, RequestConflict, SettingsError
-from totalorder.service.handlers import MAX_REASON_CHARS
 from totalorder.service.log import LOG
 from totalorder.service.own_tables import CLOCK, MAX_ID_CHARS, TICKS_ONLY, Counters, OwnTables
 from totalorder.service.rows import statements
@@ -36,6 +35,7 @@ RELEASE_HEADER = "totalorder.release"
 """The sender's release, while it is being deployed. Older code must not take its payloads for malformed."""
 RANDOM_HEADER = "totalorder.random"
 """Random bytes from the sender, which make the UUIDs of its event impossible to guess."""
+MAX_REASON_CHARS = 1_000
 MAX_KEEP_S = 10 * 365 * 86_400
 _HEADER_FORM = re.compile(rf"([1-9][0-9]{{0,8}}):([^\0]{{1,{MAX_ID_CHARS}}})", re.DOTALL)
 _VALUE_FORM = re.compile(rb"[0-9a-f]{32}")

@@ -24,6 +24,7 @@ from totalorder.service import kept
 from totalorder.service.batches.calls import MAX_S, Calls, EventFailed, Facts, Outcome
 from totalorder.service.batches.lookahead import Lookahead
 from totalorder.service.batches.payloads import Payloads
+from totalorder.service.batches.waits import NeedsRelease
 from totalorder.service.digests import of_rejection
 from totalorder.service.handlers import Handler
 from totalorder.service.own_tables import DIGEST, LAST_EVENT, masked_key
@@ -33,7 +34,6 @@ from totalorder.service.rows.plain import calling_handlers, construct_plain
 from totalorder.service.rows.tables import Stored
 from totalorder.service.rows.violations import refused
 from totalorder.service.rows.workspace import Workspace
-from totalorder.service.worker.chore import NeedsRelease
 from totalorder.subscriber.batch import EventBatch
 from totalorder.subscriber.event import Event
 from totalorder.subscriber.monitoring.tracing import TRACING_MODULE, handler_span

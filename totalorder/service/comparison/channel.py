@@ -39,6 +39,7 @@ class Report(BaseModel):
     replica: str
     working: bool = False
     failure: str | None = None
+    is_silent: bool = False
     code_version: str | None = None
     clock_ms: int = 0
     rules: int = 0
@@ -66,7 +67,7 @@ class Channel:
         self.publish(own_topic.COMPARE, request=request, replicas=replicas, **fields)
 
         silence = f"No response within {timeout_s:g} s"
-        reports = {name: Report(replica=name, failure=silence) for name in replicas}
+        reports = {name: Report(replica=name, failure=silence, is_silent=True) for name in replicas}
         deadlines = dict.fromkeys(replicas, time.monotonic() + timeout_s)
         while deadlines and time.monotonic() < max(deadlines.values()):
             for report in self._poll():

@@ -22,6 +22,7 @@ from totalorder.errors import Error, EventRejected, StoreUnavailable
 from totalorder.service.batches.calls import EventFailed, Facts, StartAgain
 from totalorder.service.batches.messages import MessageBatch
 from totalorder.service.batches.payloads import comparison_in
+from totalorder.service.batches.waits import MustWait, NeedsRelease
 from totalorder.service.comparison.replica import Comparer
 from totalorder.service.kept import count_kept
 from totalorder.service.log import LOG, log_failure
@@ -31,7 +32,6 @@ from totalorder.service.rows.tables import Stored, Table
 from totalorder.service.rows.violations import constraint_of, is_violation, refused
 from totalorder.service.rows.workspace import Workspace
 from totalorder.service.rows.writer import Misjudged
-from totalorder.service.worker.chore import MustWait, NeedsRelease
 from totalorder.service.worker.chores import Chores
 from totalorder.service.worker.database import Database
 from totalorder.service.worker.history_gate import HistoryGate

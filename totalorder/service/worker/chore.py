@@ -13,14 +13,6 @@ _BACKOFF = Retry(first_s=0.1, most_s=5.0)
 _CLOSE_S = 2.0
 
 
-class MustWait(Error):
-    """The replica may not apply its next event yet, although nothing is wrong with the event or the database."""
-
-
-class NeedsRelease(MustWait):
-    """Only a worker of another release may apply the event."""
-
-
 class Chore(ABC):
     """It retries after any error. `doing` completes "cannot"."""
 

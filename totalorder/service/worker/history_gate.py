@@ -13,6 +13,7 @@ from totalorder.errors import ReplicaDiffers
 from totalorder.service import kept
 from totalorder.service.batches.batch import Batch
 from totalorder.service.batches.calls import Facts
+from totalorder.service.batches.waits import MustWait, NeedsRelease
 from totalorder.service.history import start
 from totalorder.service.history.agreement import Mismatch
 from totalorder.service.history.disputes import Loss
@@ -22,7 +23,6 @@ from totalorder.service.history.start import FROM_BACKUP, Start
 from totalorder.service.history.sums import Keys, Run
 from totalorder.service.own_tables import DIGEST, LAST_EVENT, masked_key
 from totalorder.service.program import Program
-from totalorder.service.worker.chore import MustWait, NeedsRelease
 from totalorder.service.worker.database import Database
 from totalorder.subscriber.batch import EventBatch
 from totalorder.subscriber.event import Event

@@ -4,8 +4,8 @@ import time
 from collections.abc import Callable
 from typing import Literal
 
+from totalorder.service.batches.waits import MustWait, NeedsRelease
 from totalorder.service.rows.catalog import SchemaBehind
-from totalorder.service.worker.chore import MustWait, NeedsRelease
 from totalorder.subscriber.event import Event, event_label
 from totalorder.subscriber.in_memory import ServiceClients
 

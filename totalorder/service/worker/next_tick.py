@@ -12,8 +12,8 @@ from contextlib import suppress
 
 from totalorder.kafka.transport import Partition, Record, Transport
 from totalorder.service import own_topic
+from totalorder.service.batches.waits import MustWait
 from totalorder.service.settings import Settings
-from totalorder.service.worker.chore import MustWait
 from totalorder.subscriber.api.ordered_records import SERVICE_MARK
 from totalorder.subscriber.event import Event
 from totalorder.subscriber.in_memory import ServiceClients

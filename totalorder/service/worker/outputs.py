@@ -19,11 +19,12 @@ from sqlalchemy.exc import SQLAlchemyError
 from totalorder.errors import StateError
 from totalorder.kafka.producing.state import State
 from totalorder.kafka.producing.writer import TransactionLost
+from totalorder.service.batches.waits import MustWait
 from totalorder.service.log import LOG
 from totalorder.service.outbox import CHECKSUM_MASK, outputs_in
 from totalorder.service.progress import Progress
 from totalorder.service.settings import Settings
-from totalorder.service.worker.chore import Chore, MustWait
+from totalorder.service.worker.chore import Chore
 from totalorder.service.worker.clients import clients_for
 from totalorder.service.worker.database import Database
 from totalorder.service.worker.output_pace import Fields, Pace

@@ -8,8 +8,8 @@ import time
 from itertools import takewhile
 
 from totalorder.errors import SettingsError
+from totalorder.service.batches.waits import MustWait
 from totalorder.service.settings import Settings
-from totalorder.service.worker.chore import MustWait
 from totalorder.subscriber.api.ordered_records import ADDED, SITE, is_copy
 from totalorder.subscriber.batch import EventBatch
 from totalorder.subscriber.event import Event
