@@ -120,7 +120,6 @@ _BENCHMARKS = {
     ),
     "federation": _Benchmark("Latency and traffic across sites, on real brokers and jobs with delayed links."),
     "lineage": _Benchmark("The lineage job and the audits, compared with ordering the same backlog.", _LINEAGE),
-    "cdc": _Benchmark("A database replica, compared with pgbench, with row-by-row appliers and with a plain consumer."),
     "epto": _Benchmark("The figures of the EpTO paper, simulated with the edge group's ordering code.", _OUT),
 }
 
