@@ -1,8 +1,6 @@
-"""CPU time, memory and traffic of processes, on Linux."""
+"""CPU time and memory of processes, on Linux."""
 
 import os
-import socket
-import struct
 import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
@@ -11,8 +9,6 @@ from statistics import median_high
 from typing import Any, TypeVar
 
 _TICKS = os.sysconf("SC_CLK_TCK")
-_TCP_INFO = struct.Struct("120xQQ")
-"""The fields tcpi_bytes_acked and tcpi_bytes_received of Linux's struct tcp_info."""
 T = TypeVar("T")
 
 
@@ -46,11 +42,6 @@ def status_bytes(pid: int | str, name: str) -> int:
     return int(Path(f"/proc/{pid}/status").read_text().partition(f"{name}:")[2].split()[0]) * 1_024
 
 
-def resident_mb(pid: int) -> float:
-    """Returns the resident memory of a process."""
-    return status_bytes(pid, "VmRSS") / 1e6
-
-
 def peak_mb(pid: int | str = "self") -> float:
     """Returns the highest resident size that a process has had. `getrusage` would include its parent's."""
     return status_bytes(pid, "VmHWM") / 1e6
@@ -59,18 +50,6 @@ def peak_mb(pid: int | str = "self") -> float:
 def cpu_seconds(process: Any, *, children: bool = False) -> float:
     """Returns the user and system time of a `psutil.Process`. `children` adds the children that it has waited for."""
     return float(sum(process.cpu_times()[: 4 if children else 2]))
-
-
-def tcp_bytes() -> tuple[int, int]:
-    """Returns the bytes sent and received on this process's open connections."""
-    sent = received = 0
-    for name in os.listdir("/proc/self/fd"):
-        with suppress(OSError):
-            if os.readlink(f"/proc/self/fd/{name}").startswith("socket:"):  # `fromfd` leaks a copy of anything else.
-                with socket.fromfd(int(name), socket.AF_INET, socket.SOCK_STREAM) as copy:
-                    up, down = _TCP_INFO.unpack(copy.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size))
-                    sent, received = sent + up, received + down
-    return sent, received
 
 
 class CpuMeter:

@@ -114,7 +114,7 @@ _BENCHMARKS = {
         "Hops, delay penalty and stress of Scribe trees, simulated with the relay's routing code.", _OUT
     ),
     "replication": _Benchmark("The nine on-demand replication protocols and the relay's protocol, simulated.", _OUT),
-    "edge": _Benchmark("Latency, late deliveries and traffic of an edge group on real processes, compared with NATS."),
+    "edge": _Benchmark("Latency, late deliveries and traffic of an edge group on real processes."),
     "sites": _Benchmark(
         "The paper's figures 9 to 14 on five sites, simulated for its chain of topic managers and for the merge.", _OUT
     ),
