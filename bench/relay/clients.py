@@ -1,8 +1,8 @@
-"""Many clients in one process. They only count events, so that they cost about the same for every server."""
+"""Many clients in one process. They only count events, so that they leave the CPUs to the relay."""
 
 import asyncio
 import time
-from collections.abc import AsyncIterator, Callable
+from collections.abc import Callable
 from typing import Self
 
 import aiohttp
@@ -13,53 +13,14 @@ from totalorder.bench.relay.feed import MARK, TOPIC
 from totalorder.bench.relay.processes import until
 from totalorder.errors import Error
 
-Connect = Callable[[aiohttp.ClientSession, str, int], AsyncIterator[int]]
-"""Connects the client with a given number to a URL. It yields 0 when subscribed, and then the events in each frame."""
-
 _AT_ONCE = 100
 
 
-async def relay_websocket(
-    http: aiohttp.ClientSession, url: str, number: int, *, own_filter: bool = False, live: bool = False
-) -> AsyncIterator[int]:
-    """Read from a relay. With `own_filter`, each client has a different filter that every event passes."""
-    async with http.ws_connect(f"{url}/v1/stream") as ws:
-        await ws.send_json({"topics": [TOPIC], "where": f"amount > -{number}" if own_filter else None, "live": live})
-        async for message in ws:
-            yield message.data.count(MARK)
-
-
-async def relay_sse(http: aiohttp.ClientSession, url: str, _number: int) -> AsyncIterator[int]:
-    """Read server-sent events from a relay."""
-    async with http.get(f"{url}/v1/events", params={"topic": TOPIC}, raise_for_status=True) as response:
-        async for data in response.content.iter_any():
-            yield data.count(MARK.encode())
-
-
-async def bare_websocket(http: aiohttp.ClientSession, url: str, _number: int) -> AsyncIterator[int]:
-    """Read from the bare server."""
-    async with http.ws_connect(url) as ws:
-        yield 0
-        async for message in ws:
-            yield message.data.count(MARK)
-
-
-async def nats_websocket(http: aiohttp.ClientSession, url: str, _number: int) -> AsyncIterator[int]:
-    """Subscribe at nats-server."""
-    async with http.ws_connect(url) as ws:
-        await ws.send_bytes(b'CONNECT {"verbose":false}\r\nSUB %b 1\r\nPING\r\n' % TOPIC.encode())
-        while b"PONG" not in await ws.receive_bytes():
-            pass
-        yield 0
-        async for message in ws:
-            yield message.data.count(MARK.encode())
-
-
 class Audience:
-    """The clients of one server, as an asynchronous context manager."""
+    """The WebSocket clients of one relay, as an asynchronous context manager."""
 
-    def __init__(self, connect: Connect, url: str) -> None:
-        self._connect, self._url = connect, url
+    def __init__(self, url: str) -> None:
+        self._url = url
         self._tasks: list[asyncio.Task[None]] = []
         self._times: list[list[float]] = []
         self._counts: list[list[int]] = []
@@ -104,10 +65,14 @@ class Audience:
 
     async def _read(self, number: int) -> None:
         times, counts = self._times[number], self._counts[number]
-        async for count in self._connect(self._http, self._url, number):
-            times.append(time.monotonic())
-            counts.append(count)
-            self._received += count
+        async with self._http.ws_connect(f"{self._url}/v1/stream") as ws:
+            await ws.send_json({"topics": [TOPIC]})
+            # The first frame confirms the subscription, and has no events.
+            async for message in ws:
+                count = message.data.count(MARK)
+                times.append(time.monotonic())
+                counts.append(count)
+                self._received += count
 
     async def _until(self, condition: Callable[[], bool], what: str) -> None:
         await until(lambda: condition() or any(task.done() for task in self._tasks), what)

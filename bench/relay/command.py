@@ -1,8 +1,8 @@
 """`totalorder bench relay`: the fan-out and failover of relays, on loopback without TLS or compression.
 
-Fan-out: each server sends a batch of 200-byte events to 1,000 clients every 100 ms. CPU time is the server's, including
-the kernel's. nats-server has WebSocket subscribers and no JetStream. All events pass the filters. Latency runs from the
-moment a batch is due, so it includes the clients' time for 1,000 frames. Memory excludes socket buffers.
+Fan-out: a relay sends a batch of 200-byte events to 1,000 WebSocket clients every 100 ms. CPU time is the relay's,
+including the kernel's. Latency runs from the moment a batch is due, so it includes the clients' time for 1,000 frames.
+Memory excludes socket buffers.
 
 Failover: Python clients read 10 events/s. They resume from a second relay's memory, or 50 relays form one tree with a
 client at each. The time runs from SIGKILL or SIGSTOP until the last surviving client has the next event.
@@ -15,9 +15,9 @@ from typing import Any
 
 import uvloop
 
-from totalorder.bench.harness.outcome import Outcome, Request, Size, Table, progress
+from totalorder.bench.harness.outcome import Outcome, Request, Size, Table, cell, progress
 from totalorder.bench.relay import failover, fanout
-from totalorder.bench.relay.fanout import Server, Trial
+from totalorder.bench.relay.fanout import Trial
 from totalorder.bench.relay.processes import allow_many_files
 
 _Part = tuple[dict[str, Any], list[Table]]
@@ -38,41 +38,26 @@ def run(request: Request) -> Outcome:
 
 
 def measure_fanout(request: Request, clients: int) -> _Part:
-    """Run all servers in turn, several times, and take the median of each figure."""
+    """Measure each size of batch, and take the median of each figure."""
     size = request.size
-    batch_sizes = size.pick(smoke=(_USUAL_BATCH,), quick=(_USUAL_BATCH,), full=(1, _USUAL_BATCH, 100))
-    trials: dict[tuple[Server, int], list[Trial]] = {}
-    for events in batch_sizes:
+    trials: dict[int, list[Trial]] = {}
+    for events in size.pick(smoke=(_USUAL_BATCH,), quick=(_USUAL_BATCH,), full=(1, _USUAL_BATCH, 100)):
+        batches = size.pick(smoke=2, quick=20, full=50 if events <= _USUAL_BATCH else 10)
         for _ in range(size.pick(smoke=1, quick=1, full=3) if events == _USUAL_BATCH else 1):
-            for server in Server:
-                progress(f"Fan-out in batches of {events}: {server}")
-                batches = size.pick(smoke=2, quick=20, full=50 if events <= _USUAL_BATCH else 10)
-                trial = fanout.measure(server, audience_size=clients, events_per_batch=events, batches=batches)
-                trials.setdefault((server, events), []).append(uvloop.run(trial))
-    found = {key: Trial(*map(median, zip(*each, strict=True))) for key, each in trials.items()}
-    usual = {server: found[server, _USUAL_BATCH] for server in Server}
-    rates = Table(
-        title=f"Thousands of deliveries per CPU-second of the server, to {clients:,} clients, by events per batch",
-        columns=("server", *map(str, batch_sizes)),
-        rows=[(s, *(f"{found[s, n].deliveries_per_cpu_s / 1_000:,.0f}" for n in batch_sizes)) for s in Server],
-    )
-    details = Table(
-        title=f"With {_USUAL_BATCH} events per batch",
-        columns=("server", "rate / bare", "frames per batch", "median ms", "p99 ms", "KiB per idle client"),
+            progress(f"Fan-out in batches of {events}")
+            trial = fanout.measure(audience_size=clients, events_per_batch=events, batches=batches)
+            trials.setdefault(events, []).append(uvloop.run(trial))
+
+    table = Table(
+        title=f"Fan-out to {clients:,} clients",
+        columns=("batch", "deliveries per CPU-second", "frames per batch", "KiB per idle client", "p50 ms", "p99 ms"),
         rows=[
-            (
-                server,
-                f"{each.deliveries_per_cpu_s / usual[Server.BARE].deliveries_per_cpu_s:.2f}",
-                f"{each.frames_per_batch:.2f}",
-                f"{each.median_ms:.0f}",
-                f"{each.p99_ms:.0f}",
-                f"{each.idle_client_kib:.1f}",
-            )
-            for server, each in usual.items()
+            (str(events), *(cell(median(values), 1) for values in zip(*each, strict=True)))
+            for events, each in trials.items()
         ],
     )
-    rows = [{"server": s, "events_per_batch": n, **t._asdict()} for (s, n), each in trials.items() for t in each]
-    return {"fanout": rows}, [rates, details]
+    rows = [{"events_per_batch": events, **trial._asdict()} for events, each in trials.items() for trial in each]
+    return {"fanout": rows}, [table]
 
 
 def measure_failover(request: Request, clients: int) -> _Part:

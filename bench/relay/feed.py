@@ -2,7 +2,7 @@
 
 import asyncio
 import time
-from collections.abc import AsyncGenerator, AsyncIterator
+from collections.abc import AsyncGenerator
 from ctypes import c_double
 from datetime import UTC, datetime
 from math import inf
@@ -48,13 +48,6 @@ class Schedule:
         # Timers have a resolution of a millisecond, and must not fire early.
         await asyncio.sleep(max(0.0, min(INTERVAL_S, left_s + 0.001)))
         return self.due_by(time.monotonic())
-
-    async def ticks(self) -> AsyncIterator[int]:
-        """Yield the number of each batch when it is due."""
-        for batch in range(1, self.batches + 1):
-            while self.due_by(time.monotonic()) < batch:
-                await self.wait(batch - 1)
-            yield batch
 
 
 class SyntheticFeed:

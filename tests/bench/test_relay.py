@@ -46,7 +46,7 @@ def test_the_clients_notice_an_event_that_the_relay_leaves_out():
         schedule = Schedule(3, batches=1)
         async with (
             Relay(RelaySettings(port=0, topics=[TOPIC]), LossyFeed(schedule)) as relay,
-            clients.Audience(clients.relay_websocket, relay.url) as audience,
+            clients.Audience(relay.url) as audience,
         ):
             await audience.add(2)
             follower = failover.Follower([relay.url])
@@ -69,9 +69,9 @@ def test_a_process_that_fails_ends_the_run_with_an_error():
 
 
 @pytest.mark.long
-def test_a_smoke_run_measures_every_server_and_both_failovers(tmp_path):
+def test_a_smoke_run_measures_the_fanout_and_both_failovers(tmp_path):
     data = json.loads(json.dumps(command.run(Request(size=Size.SMOKE, out=tmp_path)).data))
-    assert len(data["fanout"]) == 6
+    assert len(data["fanout"]) == 1
     assert all(each["deliveries_per_cpu_s"] > 0 and each["median_ms"] > 0 for each in data["fanout"])
     assert [(each["seconds"] > 0, each["replays"]) for each in data["resume"]] == [(True, 0)]
     assert [(each["fault"], each["children"]) for each in data["repair"]] == [("root is killed", 2)]

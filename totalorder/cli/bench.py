@@ -109,7 +109,7 @@ _BENCHMARKS = {
     "growth": _Benchmark("Cost of an event and of a subscription as topics and subscriptions grow.", _OUT),
     "shards": _Benchmark("The sequencer job with 1, 2 and 4 shards on separate executors."),
     "figures": _Benchmark("The paper's figures, measured on this machine.", _OUT),
-    "relay": _Benchmark("Fan-out, memory and failover of relays, compared with a bare aiohttp server and NATS."),
+    "relay": _Benchmark("Fan-out, memory and failover of relays."),
     "scribe": _Benchmark(
         "Hops, delay penalty and stress of Scribe trees, simulated with the relay's routing code.", _OUT
     ),
