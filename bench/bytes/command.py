@@ -1,9 +1,9 @@
 """`totalorder bench bytes`: the broker storage that stamps take per event, on the paper's workload (§5.2, §5.3).
 
 It measures the broker's log size with the Spark sink's producer settings, four event partitions and four stamps
-partitions. Events arrive at random at 5,000 per second, after a warm-up. "Vector" is the format in use, "scalar" omits
-the entries, and "full vector" stores the whole group at 12 bytes per entry. "Cuts" is the additional size on the cuts
-topic, with an offset sample every 5 ms.
+partitions. Events arrive at random at 5,000 per second, after a warm-up. "Vector" is the format in use, and "full
+vector" stores the whole group at 12 bytes per entry. "Cuts" is the additional size on the cuts topic, with an offset
+sample every 5 ms.
 """
 
 from collections.abc import Iterable, Mapping
@@ -12,8 +12,6 @@ from pathlib import Path
 from typing import Any
 
 from totalorder.bench.bytes.cuts_log import CutsLog
-from totalorder.bench.bytes.delivery import DeliveryCost, ModeCost, delivery_cost
-from totalorder.bench.bytes.scalar import without_entries
 from totalorder.bench.bytes.stamps_log import StampsLog
 from totalorder.bench.domain import Domain
 from totalorder.bench.harness.outcome import Outcome, Request, Size, Table, progress
@@ -49,11 +47,10 @@ class Stored:
     """Stored bytes per event at one batch size.
 
     `envelope` is Kafka's overhead around the values of the vector records. `cuts` is the size of the batch's cut
-    record, which both kinds of stamps need in addition.
+    record, which the stamps need in addition.
     """
 
     vector: float
-    scalar: float
     cuts: float
     envelope: float
     entries: float
@@ -86,17 +83,16 @@ def run(request: Request) -> Outcome:
             for m in (2, 1):
                 progress(f"shape {shape}, m = {m}: {plan.subscribers:,} subscribers, {plan.events:,} events")
                 found[shape, m] = measure(Workload(topics=TOPICS, shape=shape), m, plan, broker.bootstrap_servers)
-    costs = {shape: _delivery(request, shape, plan.subscribers) for shape in SHAPES}
-    data = {str(shape): _json(found[shape, 2], found[shape, 1], costs[shape]) for shape in SHAPES}
+    data = {str(shape): _figures(found[shape, 2]) | {"m1": _figures(found[shape, 1])} for shape in SHAPES}
     return Outcome(
         data=data,
-        tables=[_bytes_table(found), _delivery_table(costs)],
+        tables=[_bytes_table(found)],
         write=lambda: [_plot(request.out / "bytes.png", found)],
     )
 
 
 def measure(workload: Workload, min_subscriptions: int, plan: BytesPlan, bootstrap_servers: str) -> Storage:
-    """Runs the plan and stores each batch twice: with its entries (vector) and without them (scalar)."""
+    """Runs the plan and stores each batch's stamps and cut."""
     domain = Domain(workload, min_subscriptions=min_subscriptions, events=plan.events)
     domain.subscribe(workload.subscriptions(plan.subscribers, SUBSCRIPTION_SIZE))
     settled = domain.next_batch(plan.settle)
@@ -104,16 +100,15 @@ def measure(workload: Workload, min_subscriptions: int, plan: BytesPlan, bootstr
     name = f"bytes-{workload.shape}-{min_subscriptions}"
     with (
         StampsLog(bootstrap_servers, f"{name}-vector") as vector,
-        StampsLog(bootstrap_servers, f"{name}-scalar") as scalar,
         CutsLog(bootstrap_servers, f"{name}-cuts") as cuts,
     ):
         cuts.write(settled, is_backlog=True)
-        by_batch = {size: _stored(domain, size, count, (vector, scalar, cuts)) for size, count in plan.batches.items()}
+        by_batch = {size: _stored(domain, size, count, (vector, cuts)) for size, count in plan.batches.items()}
     return Storage(mean_group=float(domain.group_sizes().mean()), by_batch=by_batch)
 
 
-def _stored(domain: Domain, size: int, count: int, logs: tuple[StampsLog, StampsLog, CutsLog]) -> Stored:
-    vector_log, scalar_log, cuts_log = logs
+def _stored(domain: Domain, size: int, count: int, logs: tuple[StampsLog, CutsLog]) -> Stored:
+    vector_log, cuts_log = logs
     began = [log.size() for log in logs]
     values = entries = group = 0
     groups = domain.group_sizes()
@@ -123,15 +118,13 @@ def _stored(domain: Domain, size: int, count: int, logs: tuple[StampsLog, Stamps
         records = encoded(stamps)
         vector_log.write(records)
         cuts_log.write(batch, is_backlog=size > STEADY_BATCH)
-        scalar_log.write(encoded(without_entries(stamped, stamped.previous_digest) for stamped in stamps))
         values += sum(len(record.value) for _, record in records)
         entries += sum(len(stamped.rows.entry_topic) for stamped in stamps)
         group += int(groups[batch.topic].sum())
     events = size * count
-    vector, scalar, cuts = (log.size() - before for log, before in zip(logs, began, strict=True))
+    vector, cuts = (log.size() - before for log, before in zip(logs, began, strict=True))
     return Stored(
         vector=vector / events,
-        scalar=scalar / events,
         cuts=cuts / events,
         envelope=(vector - values) / events,
         entries=entries / events,
@@ -144,26 +137,10 @@ def encoded(stamps: Iterable[StampedBatch]) -> list[tuple[int, WireRecord]]:
     return [(stamped.partition, record) for stamped in stamps for record in encode_stamps(stamped)]
 
 
-def _delivery(request: Request, shape: float, subscribers: int) -> DeliveryCost:
-    batches, readers = request.size.pick(smoke=(1, 1), quick=(4, 5), full=(8, 20))
-    progress(f"shape {shape}: measuring the delivery cost of {readers} subscribers")
-    workload = Workload(topics=TOPICS, shape=shape)
-    return delivery_cost(workload, subscribers=subscribers, size=STEADY_BATCH, batches=batches, readers=readers)
-
-
-def _json(two: Storage, one: Storage, cost: DeliveryCost) -> dict[str, Any]:
-    return {
-        **_figures(two),
-        "m1": _figures(one),
-        "delivery": {mode: _cost(each) for mode, each in cost.items()},
-    }
-
-
 def _figures(measured: Storage) -> dict[str, Any]:
     steady = measured.by_batch[STEADY_BATCH]
     return {
         "vector": round(steady.vector, 1),
-        "scalar": round(steady.scalar, 1),
         "by_batch": {
             str(size): {name: round(value, 1) for name, value in vars(stored).items()}
             for size, stored in measured.by_batch.items()
@@ -174,37 +151,18 @@ def _figures(measured: Storage) -> dict[str, Any]:
     }
 
 
-def _cost(cost: ModeCost) -> dict[str, float]:
-    return {name: round(value, 3) for name, value in vars(cost).items()}
-
-
 def _bytes_table(found: Mapping[tuple[float, int], Storage]) -> Table:
     return Table(
         title="Broker storage, bytes per event",
-        columns=("shape", "m", "batch", "vector", "scalar", "Kafka overhead", "cuts", "entries", "full vector"),
+        columns=("shape", "m", "batch", "vector", "Kafka overhead", "cuts", "entries", "full vector"),
         rows=[
             (
-                *(str(shape), str(m), f"{size:,}", f"{stored.vector:.1f}", f"{stored.scalar:.1f}"),
+                *(str(shape), str(m), f"{size:,}", f"{stored.vector:.1f}"),
                 *(f"{stored.envelope:.1f}", f"{stored.cuts:.1f}"),
                 *(f"{stored.entries:.1f}", f"{stored.full_vector:,.0f}"),
             )
             for (shape, m), measured in found.items()
             for size, stored in measured.by_batch.items()
-        ],
-    )
-
-
-def _delivery_table(costs: Mapping[float, DeliveryCost]) -> Table:
-    return Table(
-        title="Cost for a subscriber of 10 topics (m = 1), microseconds per event in the domain",
-        columns=("shape", "timestamps", "decode", "gate", "delivered", "before the last stamps"),
-        rows=[
-            (
-                *(str(shape), mode, f"{cost.decode_us:.1f}", f"{cost.gate_us:.1f}"),
-                *(f"{cost.delivered:.0%}", f"{cost.early:.0%}"),
-            )
-            for shape, both in costs.items()
-            for mode, cost in both.items()
         ],
     )
 
@@ -219,7 +177,7 @@ def _plot(path: Path, found: Mapping[tuple[float, int], Storage]) -> Path:
                 (size, getattr(stored, mode)) for size, stored in found[shape, 2].by_batch.items()
             ]
             for shape in SHAPES
-            for mode in ("full_vector", "vector", "scalar")
+            for mode in ("full_vector", "vector")
         },
         log_y=True,
     )

@@ -1,4 +1,4 @@
-"""`totalorder bench bytes`: the paper's workload, scalar stamps, and the byte counts against the broker's files."""
+"""`totalorder bench bytes`: the paper's workload, and the byte counts against the broker's files."""
 
 import json
 import subprocess
@@ -10,14 +10,11 @@ import pytest
 
 from totalorder.bench.bytes.command import BytesPlan, encoded, measure
 from totalorder.bench.bytes.cuts_log import SAMPLE_MS, CutsLog
-from totalorder.bench.bytes.delivery import delivery_cost
-from totalorder.bench.bytes.scalar import without_entries
 from totalorder.bench.bytes.stamps_log import StampsLog
 from totalorder.bench.domain import EVENT_PARTITIONS, Domain
 from totalorder.bench.workload import Workload
 from totalorder.local.broker import LocalBroker
 from totalorder.sequencer.wire.cuts import Cut, CutEncoder, CutsAssembler
-from totalorder.sequencer.wire.stamps_codec import StampsAssembler
 
 
 def small(*, m: int = 2, events: int = 3_000) -> Domain:
@@ -54,29 +51,6 @@ def test_events_fill_every_partition_in_offsets_and_time_without_a_gap() -> None
     assert batches[0].timestamp_ms.max() <= batches[0].time_ms - 1 <= batches[1].timestamp_ms.min()
 
 
-def test_a_scalar_batch_is_the_same_without_entries_and_holds_its_place_in_the_chain() -> None:
-    domain = small()
-    for stamped in domain.run(domain.next_batch(500)).stamps:
-        bare = without_entries(stamped, "before")
-        assert len(stamped.rows.entry_topic) > 0
-        assert len(bare.rows.entry_topic) == 0
-        assert set(bare.names) == set(bare.rows.topic.tolist()) < set(stamped.names)
-        for column in ("topic", "n", "g", "source", "offset", "crc"):
-            assert np.array_equal(getattr(bare.rows, column), getattr(stamped.rows, column)), column
-        [(partition, record)] = encoded([bare])
-        read = StampsAssembler(domain="bench", partition=partition).add(record.value, dict(record.headers))
-        assert read is not None
-        assert (read.previous_digest, read.digest) == ("before", bare.digest)
-
-
-def test_vector_and_scalar_stamps_deliver_the_same_but_only_vectors_deliver_early() -> None:
-    cost = delivery_cost(Workload(topics=100, shape=0.349), subscribers=200, size=300, batches=2, readers=5)
-    assert cost["vector"].delivered == cost["scalar"].delivered > 0.2
-    assert cost["vector"].early > 0.05
-    assert cost["scalar"].early == 0
-    assert min(cost["vector"].decode_us, cost["vector"].gate_us, cost["scalar"].decode_us, cost["scalar"].gate_us) > 0
-
-
 @pytest.mark.broker
 def test_the_size_of_the_log_is_what_lies_in_the_brokers_files(broker: LocalBroker) -> None:
     domain = small()
@@ -96,11 +70,11 @@ def test_sizes_are_measured_separately_for_each_encoding_and_batch_size(broker: 
     plan = BytesPlan(subscribers=200, settle=500, batches={100: 2, 2_500: 1})
     measured = measure(Workload(topics=100, shape=0.349), 2, plan, broker.bootstrap_servers)
     few, many = measured.by_batch[100], measured.by_batch[2_500]
-    assert few.full_vector > few.vector > few.scalar > few.envelope > 0
-    assert few.vector > many.vector > many.scalar > many.envelope > 0
+    assert few.full_vector > few.vector > few.envelope > 0
+    assert few.vector > many.vector > many.envelope > 0
     assert few.envelope == pytest.approx(25 * many.envelope, rel=0.1)  # Both have four records per batch.
     assert measured.mean_group > 1
-    assert few.scalar > few.cuts > many.cuts > 0
+    assert few.vector > few.cuts > many.cuts > 0
 
 
 @pytest.mark.broker
@@ -132,7 +106,7 @@ def test_the_command_answers_with_one_json_object(tmp_path: Path) -> None:
     data = json.loads(done.stdout)
     assert data.keys() == {"0.349", "0.901"}
     for of in data.values():
-        assert of["full_vector"] > of["vector"] > of["scalar"] > 0
+        assert of["full_vector"] > of["vector"] > 0
         assert of["vector"] == of["by_batch"]["2500"]["vector"]
         assert of["m1"]["vector"] > 0
     assert (tmp_path / "bytes.png").read_bytes().startswith(b"\x89PNG")
