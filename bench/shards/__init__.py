@@ -1,1 +1,1 @@
-"""`totalorder bench shards`: measures the job with 1, 2 and 4 shards and models its throughput on more cores."""
+"""`totalorder bench shards`: measures the job with 1, 2 and 4 shards."""
