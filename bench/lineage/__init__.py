@@ -1,1 +1,1 @@
-"""`totalorder bench lineage`: times the lineage job and the audits on a backlog."""
+"""`totalorder bench lineage`: times the lineage job on a backlog."""

@@ -76,10 +76,6 @@ _REPLICAS = {
     "beside": _option(Path | None, "--beside PYTHON", "A Python that has Quix Streams, for the part quix."),
     "against": _option(Path | None, "--against DIR", "Compare with the release that is installed in DIR."),
 }
-_LINEAGE = {
-    "only": _only("backlogs, or steady (30 minutes)."),
-    "config": _option(Path | None, "--config FILE", "The lineage job's settings for the part steady."),
-}
 
 
 class _Benchmark(NamedTuple):
@@ -119,7 +115,7 @@ _BENCHMARKS = {
         "The paper's figures 9 to 14 on five sites, simulated for its chain of topic managers and for the merge.", _OUT
     ),
     "federation": _Benchmark("Latency and traffic across sites, on real brokers and jobs with delayed links."),
-    "lineage": _Benchmark("The lineage job and the audits, compared with ordering the same backlog.", _LINEAGE),
+    "lineage": _Benchmark("Time and CPU time of the lineage job on a backlog."),
     "epto": _Benchmark("The figures of the EpTO paper, simulated with the edge group's ordering code.", _OUT),
 }
 
