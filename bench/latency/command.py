@@ -1,11 +1,10 @@
-"""`totalorder bench latency`: restarts the job or a service, and compares `trigger_ms = "auto"` with 0.
+"""`totalorder bench latency`: compares `trigger_ms = "auto"` with 0, and restarts the job to alternate between them.
 
-- `restart` stops the job with SIGTERM and launches it again, with no standby sampler. The pause is the longest gap
-  between deliveries to either of two live subscribers. The run fails if they disagree or miss an event.
-- `pace` alternates the two triggers at each restart. A subscriber by stamps warms the job up, is measured and
-  unsubscribes. Then the CPU time of all the job's processes is counted.
-- `resume` restarts live subscribers without a store in turn, and again when the job has been down for a minute, with a
-  standby sampler. It measures from the request to stop until the new process has an event that is newer than it.
+A restart stops the job with SIGTERM and launches it again, with no standby sampler. The pause is the longest gap
+between deliveries to either of two live subscribers. The run fails if they disagree or miss an event.
+
+After each restart, a subscriber by stamps warms the job up, is measured and unsubscribes. Then the CPU time of all the
+job's processes is counted.
 """
 
 import time
@@ -29,14 +28,11 @@ from totalorder.bench.harness.readers import Reading, receive
 from totalorder.bench.harness.usage import cpu_seconds, descendants
 from totalorder.bench.workload import Floats
 from totalorder.errors import Error
-from totalorder.streaming.standby import READY as SAMPLER_READY
 
-PARTS = ("restart", "pace", "resume")
 _PARTITIONS, _RATE = 4, 50
 _ENDLESS = _RATE * 86_400
 _FIGURES = {
     "restart": ("Live pause in a restart : time until ready, s", "pause_s", "ready_s"),
-    "resume": ("A service's restart, job down : running, s", "job_down_s", "job_running_s"),
     "cpu": ("The job's cores, auto : 0", "cores_auto", "cores_0"),
     "stamps": ("Median latency by stamps, auto : 0, ms", "p50_ms_auto", "p50_ms_0"),
 }
@@ -51,27 +47,22 @@ class OutagePlan:
     warm_up_s: float
     settle_s: float
     phase_s: float
-    outage_s: float
 
 
 PLANS = {
-    Size.SMOKE: OutagePlan(trials=1, warm_up_s=0, settle_s=0, phase_s=1, outage_s=1),
-    Size.QUICK: OutagePlan(trials=1, warm_up_s=6, settle_s=3, phase_s=9, outage_s=10),
-    Size.FULL: OutagePlan(trials=5, warm_up_s=6, settle_s=3, phase_s=9, outage_s=60),
+    Size.SMOKE: OutagePlan(trials=1, warm_up_s=0, settle_s=0, phase_s=1),
+    Size.QUICK: OutagePlan(trials=1, warm_up_s=6, settle_s=3, phase_s=9),
+    Size.FULL: OutagePlan(trials=5, warm_up_s=6, settle_s=3, phase_s=9),
 }
 
 
 def run(request: Request) -> Outcome:
-    """Measures the chosen parts in one domain, while a producer publishes without a pause."""
-    parts = request.parts(PARTS)
+    """Measures all trials in one domain, while a producer publishes without a pause."""
     progress("Starting a broker and the job")
     with deployed(_PARTITIONS) as deployment, JavaProducer(deployment.servers) as producer:
         producer.start(deployment.topics, deployment.each, _RATE, _ENDLESS)
         trials = _Trials(PLANS[request.size], deployment)
-        if "restart" in parts or "pace" in parts:
-            trials.restart_job(compares_pace="pace" in parts)
-        if "resume" in parts:
-            trials.restart_services()
+        trials.measure()
 
     figures = summary(trials.measured)
     return Outcome(data={"outages": figures}, tables=[table(figures)])
@@ -82,19 +73,11 @@ class _Service(Receiver):
 
     def __init__(self, reading: Reading) -> None:
         super().__init__(receive, reading)
-        self.reading = reading
 
     def rows_through(self, time_s: float) -> Floats:
         """Waits for an event that was sent after `time_s`, and returns all (sent, received) rows."""
         wait_until(lambda: (self.all_of(0, 0)[:, 0] > time_s).any(), "Receiving a new event", READY_TIMEOUT_S)
         return self.all_of(0, 0)
-
-    def stop(self) -> None:
-        """Lets the process close its subscriber and exit."""
-        self.pipe.close()
-        self._process.join(READY_TIMEOUT_S)
-        if self._process.exitcode != 0:
-            raise Error(f"Service did not stop gracefully: {self.reading.id}", remedy="See its output above")
 
 
 class _Trials:
@@ -109,18 +92,17 @@ class _Trials:
         self.measured[name].append(value)
         progress(f"{name}: {value:.2f}")
 
-    def restart_job(self, *, compares_pace: bool) -> None:
-        """Restarts the job without a standby sampler. To compare the triggers, each trial has one run of each."""
+    def measure(self) -> None:
+        """Runs the job once with each trigger in each trial."""
         with ExitStack() as stack:
             readings = map(self._deployment.reading, ("plain", "subscriber", "subscriber"))
             plain, *live = (stack.enter_context(_Service(reading)) for reading in readings)
             started_s = time.time()
 
-            for trigger in (("0", "auto") if compares_pace else ("auto",)) * self._plan.trials:
+            for trigger in ("0", "auto") * self._plan.trials:
                 self._restart(trigger, live)
-                if compares_pace:
-                    self._note(f"p50_ms_{trigger}", self._latency_by_stamps_ms())
-                    self._note(f"cores_{trigger}", self._job_cores())
+                self._note(f"p50_ms_{trigger}", self._latency_by_stamps_ms())
+                self._note(f"cores_{trigger}", self._job_cores())
 
             ended_s = time.time()
             require_complete([each.rows_through(ended_s + 1) for each in (plain, *live)], started_s, ended_s)
@@ -167,31 +149,6 @@ class _Trials:
         """Returns the CPU time of all the job's processes, including those that have exited and were waited for."""
         family = [psutil.Process(self._job.pid), *descendants(self._job.pid)]
         return sum(cpu_seconds(process, children=True) for process in family if process.is_running())
-
-    def restart_services(self) -> None:
-        """Restarts one service for each trial while the job runs, and again in one outage with a standby sampler."""
-        self._deployment.start("sample", SAMPLER_READY)
-        with ExitStack() as stack:
-            readings = [self._deployment.reading("subscriber") for _ in range(self._plan.trials)]
-            services = [stack.enter_context(_Service(reading)) for reading in readings]
-            services = [self._replace(service, "job_running_s", stack) for service in services]
-
-            self._deployment.stop(self._job)
-            time.sleep(self._plan.outage_s)
-            for service in services:
-                self._replace(service, "job_down_s", stack)
-
-    def _replace(self, service: _Service, name: str, stack: ExitStack) -> _Service:
-        """Measures from the request to stop until the successor has an event that was sent after its launch."""
-        service.rows_through(time.time())
-        started_s = time.time()
-        service.stop()
-
-        launched_s = time.time()
-        successor = stack.enter_context(_Service(service.reading))
-        rows = successor.rows_through(launched_s)
-        self._note(name, float(rows[rows[:, 0] > launched_s, 1].min()) - started_s)
-        return successor
 
 
 def require_complete(received: Sequence[Floats], from_s: float, until_s: float) -> None:

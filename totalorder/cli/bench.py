@@ -88,10 +88,7 @@ class _Benchmark(NamedTuple):
 _BENCHMARKS = {
     "kernel": _Benchmark("Stamps per second of the compiled kernel, compared with a Python version."),
     "job": _Benchmark("Throughput of the sequencer job, compared with Spark queries that only copy."),
-    "latency": _Benchmark(
-        "Live delivery during restarts of the job and of services, and the cost of the job's trigger.",
-        {"only": _only("restart, pace or resume.")},
-    ),
+    "latency": _Benchmark("The cost of the job's trigger, and live delivery during restarts of the job."),
     "rates": _Benchmark(
         "The highest rate, CPU time and memory of each way of reading, compared with a plain consumer.", _RATES
     ),
