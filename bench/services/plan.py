@@ -2,7 +2,6 @@
 
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
-from pathlib import Path
 from typing import Any, Self
 
 from totalorder.bench.harness.outcome import Size
@@ -43,7 +42,7 @@ Measured = tuple[Row, dict[str, list[Figures]]]
 
 @dataclass(frozen=True, kw_only=True)
 class ServicesPlan:
-    """The size of a run. The fields from `trials` on are the command's flags."""
+    """The size of a run. `trials` and `only` are the command's flags."""
 
     warm_up_s: float
     """The start of a live trial, which is not timed. After three seconds, the stamps of its first events are due."""
@@ -56,7 +55,6 @@ class ServicesPlan:
     events: int
     batch_size: int = 100
     only: tuple[str, ...] = ()
-    profile: Path | None = None
 
     def narrowed(self, flags: Mapping[str, Any]) -> Self:
         """Applies the flags that were given. Raises SettingsError for an invalid one."""

@@ -70,8 +70,6 @@ class Task:
     """It also stops at the first event that is younger than this."""
     takes_turns: bool = False
     """Whether it stops itself once it is ready, until its first turn."""
-    profile: str | None = None
-    """A file for the CPU profile."""
 
 
 class Meter:

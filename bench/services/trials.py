@@ -182,8 +182,6 @@ class Trials:
     def _start(self, stack: ExitStack, service: Service, **fields: Any) -> ServiceProcess:
         deployment, plan = self._deployment, self._plan
         fields = {"seconds": plan.seconds, **fields}
-        if plan.profile is not None:
-            fields["profile"] = str(plan.profile / f"{fields['id']}.prof")
         where: dict[str, Any] = {"servers": deployment.servers, "domain": deployment.domain}
         task = Task(service=service, topics=deployment.topics, **where, **fields)
         return ServiceProcess(stack, task, self._check)

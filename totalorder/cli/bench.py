@@ -62,10 +62,6 @@ _RATES = {
 _SERVICES = {
     "only": _only("backlog, live, restart or bank, or a row, such as sqlite."),
     "trials": _TRIALS,
-    "seconds": _number("--seconds", 1, 300, "Timed duration of each trial."),
-    "events": _number("--events", 1_000, 10**7, "Events in the backlog."),
-    "batch_size": _number("--batch-size", 1, 10_000, "The services' batch_size on databases."),
-    "profile": _option(Path | None, "--profile DIR", "Write each trial's CPU profile to DIR. It slows the trials."),
 }
 _REPLICAS = {
     "only": _only(
@@ -148,9 +144,7 @@ def _measure(
     require("bench")
     flags = {key: value for key, value in values.items() if value is not None}
     if out is not None:
-        _make(out, "--out")
-    if "profile" in flags:
-        _make(flags["profile"], "--profile")
+        _make(out)
     out = out or Path()
 
     from totalorder.bench.harness.outcome import Request, Size, progress
@@ -176,14 +170,12 @@ def _measure(
         )
 
 
-def _make(out: Path, flag: str) -> None:
+def _make(out: Path) -> None:
     """Creates the output directory before the benchmark runs, so that a bad path fails early."""
     try:
         out.mkdir(parents=True, exist_ok=True)
     except OSError as error:
-        raise SettingsError(
-            f"{flag}: {out} cannot be created: {error.strerror}", remedy="Name another folder"
-        ) from None
+        raise SettingsError(f"--out: {out} cannot be created: {error.strerror}", remedy="Name another folder") from None
 
 
 def _written(outcome: "Outcome", out: Path) -> Sequence[Path]:
