@@ -3,7 +3,6 @@
 import json
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from statistics import median
 
 from pyspark.sql.streaming.listener import StreamingQueryProgress
 from pyspark.sql.streaming.query import StreamingQuery
@@ -14,8 +13,6 @@ from totalorder.streaming.query.columns import FIGURES
 from totalorder.streaming.query.progress import OBSERVED, Trigger, progress_after
 
 _CHECK_S = 0.25
-PARTS = ("latestOffset", "queryPlanning", "walCommit", "addBatch", "commitOffsets")
-"""Spark's names for the phases of a trigger, in execution order."""
 WHOLE = "triggerExecution"
 
 
@@ -75,10 +72,3 @@ def whole_batches(batches: Sequence[BatchTime]) -> list[BatchTime]:
 def events_per_s(batches: Sequence[BatchTime]) -> float:
     """Returns the rows of these batches divided by their total trigger time."""
     return 1_000 * sum(batch.rows for batch in batches) / sum(batch.ms[WHOLE] for batch in batches)
-
-
-def parts_ms(batches: Sequence[BatchTime]) -> dict[str, float]:
-    """Returns the median duration of each phase, and under `rest` that of the time outside all phases."""
-    found = {part: median(batch.ms.get(part, 0) for batch in batches) for part in (WHOLE, *PARTS)}
-    rest = median(batch.ms[WHOLE] - sum(batch.ms.get(part, 0) for part in PARTS) for batch in batches)
-    return found | {"rest": rest}

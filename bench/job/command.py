@@ -13,15 +13,7 @@ from dataclasses import dataclass
 from itertools import chain, product
 from typing import Any
 
-from totalorder.bench.harness.batches import (
-    PARTS,
-    WHOLE,
-    BatchTime,
-    BatchTimes,
-    events_per_s,
-    parts_ms,
-    whole_batches,
-)
+from totalorder.bench.harness.batches import BatchTime, BatchTimes, events_per_s, whole_batches
 from totalorder.bench.harness.cluster import Cluster
 from totalorder.bench.harness.load import fill
 from totalorder.bench.harness.outcome import Outcome, Request, Size, Table, cell, progress
@@ -87,7 +79,6 @@ def summary(trials: Trials) -> dict[str, Any]:
         "tuned_throughput_ratio": speeds["job"] / speeds["tuned"],
         **{_speed_key(kind): speed for kind, speed in speeds.items()},
         "throughput_trials": {kind: list(map(events_per_s, own)) for kind, own in trials.items()},
-        "phases": {f"{kind}_backlog": parts_ms(own) for kind, own in batches.items()},
     }
 
 
@@ -99,16 +90,10 @@ def tables(data: Mapping[str, Any]) -> list[Table]:
     """Formats the summary."""
     speeds = [cell(data[_speed_key(kind)], 0) for kind in KINDS]
     ratios = [cell(data[key], 2) for key in ("throughput_ratio", "tuned_throughput_ratio")]
-    phases = [data["phases"][f"{kind}_backlog"] for kind in KINDS]
     return [
         Table(
             title="Backlog of 200-byte events",
             columns=("", *KINDS.values(), "job : baseline", "job : tuned"),
             rows=[("events/s", *speeds, *ratios)],
-        ),
-        Table(
-            title="Median time per batch, ms",
-            columns=("", *KINDS.values()),
-            rows=[(part, *(cell(own[part], 0) for own in phases)) for part in (WHOLE, *PARTS, "rest")],
         ),
     ]

@@ -8,10 +8,8 @@ import pytest
 from pyspark.sql import Row
 
 from totalorder.bench.harness.batches import (
-    PARTS,
     BatchTime,
     events_per_s,
-    parts_ms,
     records_of,
     whole_batches,
 )
@@ -19,8 +17,8 @@ from totalorder.bench.harness.latency import delays_of, percentiles_ms
 from totalorder.bench.job.command import summary, tables
 
 
-def batch(rows: int, whole_ms: int, **parts_ms: int) -> BatchTime:
-    return BatchTime(rows=rows, ms={"triggerExecution": whole_ms, **parts_ms})
+def batch(rows: int, whole_ms: int) -> BatchTime:
+    return BatchTime(rows=rows, ms={"triggerExecution": whole_ms})
 
 
 def test_a_batch_has_the_records_that_the_job_counted_and_else_its_rows() -> None:
@@ -39,12 +37,6 @@ def test_speed_is_all_rows_over_all_time() -> None:
     assert events_per_s([batch(1_000, 100), batch(3_000, 300), batch(1_000, 600)]) == 5_000
 
 
-def test_phase_times_are_medians_and_rest_is_the_unattributed_time() -> None:
-    found = parts_ms([batch(1, 100, addBatch=60, walCommit=10), batch(1, 50, addBatch=50), batch(1, 90, addBatch=70)])
-    assert (found["triggerExecution"], found["addBatch"], found["walCommit"], found["rest"]) == (90, 60, 0, 20)
-    assert set(found) == {"triggerExecution", "rest", *PARTS}
-
-
 def test_a_delay_belongs_to_the_phase_in_which_its_event_was_sent() -> None:
     rows = np.array([[1.0, 1.5], [2.0, 9.0], [3.0, 3.25]])
     assert delays_of(rows, 1.0, 3.0).tolist() == [0.5, 7.0]
@@ -61,5 +53,4 @@ def test_ratios_are_the_job_over_each_copy_and_each_trial_is_kept() -> None:
     data = summary({kind: [[batch(900, ms)] for ms in own] for kind, own in times_ms.items()})
     assert (data["throughput_ratio"], data["tuned_throughput_ratio"]) == (pytest.approx(0.5), pytest.approx(0.25))
     assert data["throughput_trials"]["job"] == [7_200, 3_600, 4_000]
-    assert data["phases"]["job_backlog"]["triggerExecution"] == 225
     assert all(len(row) == len(table.columns) for table in tables(data) for row in table.rows)
