@@ -10,7 +10,7 @@ from typing import Any, Self
 ROOT = Path(__file__).resolve().parents[1]
 RESULTS = ROOT / "docs/performance/results.json"
 
-_RATES = "rates --quick --trigger-ms auto --compression none"
+_RATES = "rates --quick --trigger-ms auto"
 _BACKLOG = f"{_RATES} --parts backlog --trials 7"
 _LATENCY = f"{_RATES} --parts latency --trials 3"
 COMMANDS = {

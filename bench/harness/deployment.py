@@ -71,7 +71,7 @@ class Deployment:
         process.terminate()
         self.processes.dismiss([process], timeout_s=_END_S)
 
-    def reading(self, way: str, client: str | None = None, backlog: int = 0) -> Reading:
+    def reading(self, way: str, backlog: int = 0) -> Reading:
         """Describes a reader of all topics, with a new id."""
         return Reading(
             way=way,
@@ -80,7 +80,6 @@ class Deployment:
             each=self.each,
             domain=self.domain,
             id=f"{way}-{next(self._numbers)}",
-            client=client,
             backlog=backlog,
         )
 

@@ -32,8 +32,6 @@ class Reading:
     """The number of partitions of each topic."""
     domain: str
     id: str = "bench"
-    client: str | None = None
-    """The Kafka client, or None for the library's default."""
     backlog: int = 0
     """The number of events to read from the start. With 0, only new events are read."""
     is_large: bool = False
@@ -42,8 +40,7 @@ class Reading:
     @property
     def options(self) -> dict[str, Any]:
         """The arguments that a Reader and a Subscriber share."""
-        given = {"client": self.client} if self.client else {}
-        return {"domain": self.domain, "bootstrap_servers": self.servers, "live": self.way not in BY_STAMPS, **given}
+        return {"domain": self.domain, "bootstrap_servers": self.servers, "live": self.way not in BY_STAMPS}
 
 
 def import_library(reading: Reading) -> None:

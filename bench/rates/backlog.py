@@ -29,17 +29,17 @@ LARGE_PARTITIONS, _LARGE_BYTES = 8, 150_000
 _LARGE_WAYS = ("plain", "stamps-subscriber", "subscriber", "export")
 
 
-def measure(deployment: Deployment, plan: RatesPlan, compression: str) -> list[dict[str, Any]]:
+def measure(deployment: Deployment, plan: RatesPlan) -> list[dict[str, Any]]:
     """Publishes a backlog to empty topics while the job runs, and returns the figures of each way."""
     partitions = len(deployment.topics) * deployment.each
     events, rate = plan.backlog(partitions)
     ways = dict.fromkeys((*map(_baseline, plan.ways), *plan.ways))
     # The ways alternate, so that a change in the machine's speed affects all of them.
-    readings = [deployment.reading(way, plan.client, events) for _ in range(plan.trials) for way in ways]
+    readings = [deployment.reading(way, events) for _ in range(plan.trials) for way in ways]
     _subscribe(deployment, readings)
 
     progress(f"Publishing a backlog of {events:,} events")
-    deployment.publish(events, rate, compression, batched=plan.linger_ms != 0, linger_ms=plan.linger_ms)
+    deployment.publish(events, rate, batched=plan.linger_ms != 0, linger_ms=plan.linger_ms)
     deployment.wait_until_stamped()
 
     trials: dict[str, list[Cost]] = {way: [] for way in ways}
@@ -62,7 +62,7 @@ def _trial_figures(trials: Sequence[Cost], events: int) -> dict[str, list[float]
 def measure_large(deployment: Deployment, plan: RatesPlan) -> list[dict[str, Any]]:
     """Does the same for large events that fill one partition after another."""
     events, costs = plan.large_events, {}
-    readings = {way: replace(deployment.reading(way, plan.client, events), is_large=True) for way in _LARGE_WAYS}
+    readings = {way: replace(deployment.reading(way, events), is_large=True) for way in _LARGE_WAYS}
     _subscribe(deployment, list(readings.values()))
     progress(f"Publishing {events:,} large events")
     targets, noise = list(product(deployment.topics, range(deployment.each))), os.urandom(_LARGE_BYTES - VALUE.itemsize)

@@ -2,7 +2,7 @@
 
 It fails if an event is missing or repeated. The full run takes hours. `plan` has the sizes and the flags' defaults.
 
-Load. Each number of partitions and each compression gets a new broker and a new job. Kafka's Java producer writes to
+Load. Each number of partitions gets a new broker and a new job. Kafka's Java producer writes without compression to
 the partitions in rotation. Each event has its own key and a value of 200 bytes. The broker, the job and the producer
 each have a process session, and the readers share another, because Linux's autogroup scheduling divides CPU time by
 session first. In the producer's session, a live reader of 300 partitions has three to four times the plain latency.
@@ -30,7 +30,6 @@ The parts `quiet` and `advances` are described in their modules.
 """
 
 from collections.abc import Mapping, Sequence
-from itertools import product
 from typing import Any
 
 from totalorder.bench.harness.deployment import SHORT_JOB, deployed
@@ -56,10 +55,6 @@ _STEPS: Columns = (
     ("plain", "plain_p99_ms", 0),
     ("behind", "behind", 0),
 )
-_HIGHEST: Columns = (
-    ("keeps up", "highest_rate", 0),
-    ("p50 within twice plain + 25 ms", "highest_rate_within_bound", 0),
-)
 _ADVANCES: Columns = (
     ("events per batch", "batch_limit", 0),
     ("sampler's writer", "writer_us", 2),
@@ -80,28 +75,28 @@ _QUIET_TRIGGER = ("--trigger-ms", "auto")
 
 
 def run(request: Request) -> Outcome:
-    """Measures each number of partitions and each compression with a new broker and job."""
+    """Measures each number of partitions with a new broker and job."""
     plan = PLANS[request.size].narrowed(request.flags)
     flags = [] if plan.trigger_ms is None else ["--trigger-ms", str(plan.trigger_ms)]
     if request.size is Size.SMOKE:
         flags += SHORT_JOB
-    data: dict[str, Any] = {"client": plan.client, "trigger_ms": plan.trigger_ms} | {part: [] for part in PARTS}
+    data: dict[str, Any] = {"trigger_ms": plan.trigger_ms} | {part: [] for part in PARTS}
     if "advances" in plan.parts:
         progress("Measuring synthetic slices")
         data["advances"] = [row for count in advances.PARTITIONS for row in advances.measure(count, plan.advances)]
     has_cases = not {"backlog", "latency"}.isdisjoint(plan.parts)
-    for partitions, compression in product(plan.partitions, plan.compression) if has_cases else ():
-        progress(f"Starting a broker and the job: {partitions:,} partitions, compression {compression}")
-        case = {"partitions": partitions, "compression": compression}
+    for partitions in plan.partitions if has_cases else ():
+        progress(f"Starting a broker and the job: {partitions:,} partitions")
+        case = {"partitions": partitions}
         with deployed(partitions) as deployment:
             deployment.start_job(*flags)
             if "backlog" in plan.parts:
-                data["backlog"] += [case | row for row in backlog.measure(deployment, plan, compression)]
+                data["backlog"] += [case | row for row in backlog.measure(deployment, plan)]
             if "latency" in plan.parts:
-                data["latency"] += [case | row for row in ramp.measure(deployment, plan, compression)]
+                data["latency"] += [case | row for row in ramp.measure(deployment, plan)]
     if "large" in plan.parts:
         progress("Starting a broker and the job for large events")
-        case = {"partitions": backlog.LARGE_PARTITIONS, "compression": "none"}
+        case = {"partitions": backlog.LARGE_PARTITIONS}
         with deployed(backlog.LARGE_PARTITIONS) as deployment:
             deployment.start_job(*flags)
             data["large"] = [case | row for row in backlog.measure_large(deployment, plan)]
@@ -116,7 +111,6 @@ def tables(data: Mapping[str, Any]) -> list[Table]:
     parts = (
         ("Backlog, with ratios to plain, or for the iterator to poll", _BACKLOG, data["backlog"]),
         ("Latency, ms", _STEPS, [row | step for row in data["latency"] for step in row["steps"]]),
-        ("Highest rate, events/s", _HIGHEST, data["latency"]),
         ("Backlog of large events, with ratios to plain", _BACKLOG, data.get("large")),
         ("CPU per advance, µs", _ADVANCES, data.get("advances")),
         ("A quiet service's CPU, requests and latency in ms", _QUIET, data.get("quiet")),
@@ -125,10 +119,10 @@ def tables(data: Mapping[str, Any]) -> list[Table]:
 
 
 def _table(title: str, columns: Columns, rows: Sequence[Mapping[str, Any]]) -> Table:
-    names = ("partitions", "compression", "way") if "way" in rows[0] else ("partitions",)
+    names = ("partitions", "way") if "way" in rows[0] else ("partitions",)
     return Table(
         title=title,
-        columns=(", ".join(names[::2]), *(heading for heading, _, _ in columns)),
+        columns=(", ".join(names), *(heading for heading, _, _ in columns)),
         rows=[
             (" ".join(str(row[key]) for key in names), *(cell(row[key], at) for _, key, at in columns)) for row in rows
         ],

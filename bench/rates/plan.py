@@ -6,24 +6,22 @@ from typing import Any, Literal, Self
 
 from totalorder.bench.harness.outcome import Size
 from totalorder.errors import SettingsError
-from totalorder.kafka.factory import CLIENTS
 
 PARTS = ("backlog", "latency", "large", "advances", "quiet")
 WAYS = ("plain", "stamps", "live", "subscriber", "iterator", "stamps-subscriber", "export")
-COMPRESSIONS = ("lz4", "none")
 SPARSE_PARTITIONS = 100
 """From this many partitions, a backlog has few records in each Kafka batch."""
 _SPARSE_SHARE = 5
 """Such a backlog costs the broker more, so by default it is this many times smaller and slower."""
 _BACKLOG_RATE = 50_000
-_CHOICES = {"parts": PARTS, "ways": WAYS, "compression": COMPRESSIONS}
+_CHOICES = {"parts": PARTS, "ways": WAYS}
 _MAX_VALUES = {"partitions": 10_000, "rates": 1_000_000}
 _MAX_TRIGGER_MS = 30_000
 _ONLY_FOR = {
     "rates": ("latency",),
     "seconds": ("latency", "quiet"),
     "trials": ("backlog", "latency", "quiet"),
-    **dict.fromkeys(("events", "backlog_rate", "linger_ms"), ("backlog",)),
+    **dict.fromkeys(("events", "linger_ms"), ("backlog",)),
 }
 
 
@@ -46,12 +44,9 @@ class RatesPlan:
     parts: tuple[str, ...] = PARTS
     ways: tuple[str, ...] = WAYS
     partitions: tuple[int, ...] = (4, 300, 1_000)
-    compression: tuple[str, ...] = COMPRESSIONS
     rates: tuple[int, ...] = (200, 1_000, 5_000, 10_000, 20_000, 50_000, 100_000, 200_000, 500_000)
     events: int | None = None
-    backlog_rate: int | None = None
     linger_ms: int | None = None
-    client: str | None = None
     trigger_ms: int | Literal["auto"] | None = None
 
     def narrowed(self, flags: Mapping[str, Any]) -> Self:
@@ -61,17 +56,15 @@ class RatesPlan:
         for name, parts in _ONLY_FOR.items():
             if name in flags and set(parts).isdisjoint(plan.parts):
                 raise SettingsError(f"--{name.replace('_', '-')} needs the part {parts[0]}", remedy="Add it to --parts")
-        if plan.client not in (None, *CLIENTS):
-            raise SettingsError(f"Invalid --client: {plan.client!r}", remedy=f"Use one of: {', '.join(CLIENTS)}")
         return plan
 
     def backlog(self, partitions: int) -> tuple[int, int]:
         """Returns the number of events in a backlog, and the rate at which they are published."""
         rate = _BACKLOG_RATE // (_SPARSE_SHARE if partitions >= SPARSE_PARTITIONS else 1)
-        return self.events or round(rate * self.backlog_s), self.backlog_rate or rate
+        return self.events or round(rate * self.backlog_s), rate
 
 
-_SMALL = RatesPlan(warm_up_s=10, backlog_s=10, seconds=5, parts=PARTS[:2], partitions=(4,), compression=("lz4",))
+_SMALL = RatesPlan(warm_up_s=10, backlog_s=10, seconds=5, parts=PARTS[:2], partitions=(4,))
 PLANS = {
     Size.SMOKE: replace(
         _SMALL,

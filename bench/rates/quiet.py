@@ -66,7 +66,7 @@ def measure(plan: RatesPlan, flags: Sequence[str]) -> list[dict[str, Any]]:
         with traffic.flowing((20, 500), plan.warm_up_s):
             progress("Warming up the producers, the broker and the job")
 
-        own = Service(stack, deployment, "run", traffic.topics, client=plan.client)
+        own = Service(stack, deployment, "run", traffic.topics)
         plain = Service(stack, deployment, "plain", traffic.topics)
         services = [own, plain]
         check_agreement(services, traffic.events)

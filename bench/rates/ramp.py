@@ -1,6 +1,6 @@
 """Raises the rate until a way of reading falls behind, and measures its latency beside a plain consumer's."""
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator
 from contextlib import ExitStack
 from typing import Any
 
@@ -16,20 +16,19 @@ from totalorder.streaming.source import pace
 _BEHIND_S, _BEHIND_STAMPS_S = 1.0, 5.0
 """A reader is behind if the last quarter of a step has a higher median latency."""
 _REACHED_SHARE = 0.9
-_BOUND_FACTOR, _BOUND_MS = 2, 25
 _WARM_UP_RATE = 1_000
 
 
-def measure(deployment: Deployment, plan: RatesPlan, compression: str) -> Iterator[dict[str, Any]]:
-    """Yields the steps and the highest rates of each way, in each trial."""
-    with JavaProducer(deployment.servers, compression) as producer:
+def measure(deployment: Deployment, plan: RatesPlan) -> Iterator[dict[str, Any]]:
+    """Yields the steps of each way, in each trial."""
+    with JavaProducer(deployment.servers) as producer:
         progress("Warming up")
         producer.prime(deployment.topics, deployment.each)
         _publish(deployment, producer, _WARM_UP_RATE, plan.warm_up_s)
         for way in plan.ways * plan.ramps:
             deployment.wait_until_stamped()  # A new Reader starts after the last stamp.
             steps = _steps(deployment, producer, plan, way)
-            yield {"way": way, "steps": steps, **highest(steps)}
+            yield {"way": way, "steps": steps}
 
 
 def _publish(deployment: Deployment, producer: JavaProducer, rate: int, seconds: float) -> Published:
@@ -40,7 +39,7 @@ def _publish(deployment: Deployment, producer: JavaProducer, rate: int, seconds:
 def _steps(deployment: Deployment, producer: JavaProducer, plan: RatesPlan, way: str) -> list[dict[str, Any]]:
     trigger_s = pace.INTERVAL_S if plan.trigger_ms == "auto" else (plan.trigger_ms or 0) / 1_000
     behind_s = _BEHIND_STAMPS_S + trigger_s if way in BY_STAMPS else _BEHIND_S
-    readings = {name: deployment.reading(name, plan.client) for name in ("plain", way)}
+    readings = {name: deployment.reading(name) for name in ("plain", way)}
     with ExitStack() as stack:
         if way == "export":
             _, readings[way] = stack.enter_context(deployment.exporting(readings[way]))
@@ -78,7 +77,6 @@ def step(rate: int, published: Published, rows: Floats, plain_rows: Floats, behi
         "plain_p99_ms": plain_p99,
         "p50_ratio": p50 / plain_p50,
         "behind": behind,
-        "within_bound": behind is None and p50 <= _BOUND_FACTOR * plain_p50 + _BOUND_MS,
     }
 
 
@@ -86,11 +84,3 @@ def _latencies_ms(rows: Floats) -> tuple[float, float, float]:
     """Returns the median, the 99th percentile, and the median of the last quarter."""
     delays = delays_of(rows)
     return *percentiles_ms(delays), percentiles_ms(delays[len(rows) * 3 // 4 :])[0]
-
-
-def highest(steps: Sequence[Mapping[str, Any]]) -> dict[str, int | None]:
-    """Returns the highest rate that the reader kept up with, and the highest at which its latency was in the bound."""
-    return {
-        "highest_rate": max((one["rate"] for one in steps if not one["behind"]), default=None),
-        "highest_rate_within_bound": max((one["rate"] for one in steps if one["within_bound"]), default=None),
-    }

@@ -33,25 +33,12 @@ class Usage(NamedTuple):
 class Service:
     """A process that reads `topics` from their start. It is killed with the stack."""
 
-    def __init__(
-        self,
-        stack: ExitStack,
-        deployment: Deployment,
-        kind: str,
-        topics: Sequence[str],
-        *,
-        client: str | None = None,
-    ) -> None:
+    def __init__(self, stack: ExitStack, deployment: Deployment, kind: str, topics: Sequence[str]) -> None:
         self.name, self.kind, self._check = f"{kind}-{next(_numbers)}", kind, deployment.processes.check
         self._arrivals: list[list[float]] = []
         where = {"topics": topics, "domain": deployment.domain, "bootstrap_servers": deployment.servers}
         task = {"kind": kind, "id": self.name, "start_timeout_s": _TIMEOUT_S, **where}
-        command = [
-            sys.executable,
-            "-P",
-            quiet_service.__file__,
-            json.dumps(task | ({"client": client} if client else {})),
-        ]
+        command = [sys.executable, "-P", quiet_service.__file__, json.dumps(task)]
         self._process = stack.enter_context(Popen(command, stdin=PIPE, stdout=PIPE))
         stack.callback(self._process.kill)
 

@@ -56,7 +56,6 @@ def test_an_invalid_trigger_is_named(given):
         {"partitions": "-4"},
         {"partitions": "9" * 5_000},
         {"ways": "fast"},
-        {"client": "java"},
         {"events": 5, "parts": "latency"},
     ],
 )
@@ -94,11 +93,10 @@ def step(rate, latency_s, plain_s=0.01, reached=1.0):
     return ramp.step(rate, published, *(np.column_stack((sent, sent + one)) for one in (latency_s, plain_s)), 1.0)
 
 
-def test_the_highest_rates_exclude_steps_that_any_stage_could_not_sustain():
+def test_a_step_names_the_first_stage_that_could_not_sustain_its_rate():
     late_end = np.array([0.01] * 6 + [2, 3])
     steps = [step(1, 0.044), step(2, 0.046), step(3, late_end), step(4, 2, plain_s=2), step(5, 0.01, reached=0.5)]
     assert [one["behind"] for one in steps] == [None, None, "reader", "plain", "producer"]
-    assert ramp.highest(steps) == {"highest_rate": 2, "highest_rate_within_bound": 1}
 
 
 def test_the_iterator_is_compared_with_poll_and_the_rest_with_consume():
@@ -119,7 +117,7 @@ def test_backlog_trials_alternate_with_new_ids_and_give_medians(monkeypatch):
         return Cost(cpu_s=cpu_s, seconds=1, peak_mb=peak_mb, is_complete=True, start_cpu_s=2)
 
     monkeypatch.setattr(backlog, "_trial", trial)
-    _, row = backlog.measure(deployment, PLANS[Size.FULL].narrowed({"ways": "subscriber", "trials": 3}), "none")
+    _, row = backlog.measure(deployment, PLANS[Size.FULL].narrowed({"ways": "subscriber", "trials": 3}))
     assert [reading.way for reading in seen] == ["plain", "subscriber"] * 3
     assert len({reading.id for reading in seen}.intersection(subscribed)) == 3
     assert (row["cpu_ratio"], row["process_cpu_ratio"], row["memory_ratio"]) == (1.5, 1.25, 1.5)
@@ -184,4 +182,4 @@ def test_the_command_measures_both_parts():
     assert {row["way"] for row in data["backlog"]} == {"plain", "poll", *ways}
     assert all(row["events"] == 5_000 and row["peak_mb"] > 0 for row in data["backlog"])
     assert [(row["way"], row["steps"][0]["events"]) for row in data["latency"]] == [(way, 200) for way in ways]
-    assert [len(table.rows) for table in tables(data)] == [len(data["backlog"]), len(ways), len(ways)]
+    assert [len(table.rows) for table in tables(data)] == [len(data["backlog"]), len(ways)]

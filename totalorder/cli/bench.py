@@ -49,14 +49,11 @@ _RATES = {
         "Any of plain, stamps, live, subscriber, iterator, stamps-subscriber and export.",
     ),
     "partitions": _option(str | None, "--partitions N,…", "Total numbers of event partitions."),
-    "compression": _option(str | None, "--compression NAME,…", "Any of lz4 and none."),
     "rates": _option(str | None, "--rates N,…", "Events per second at which to measure latency."),
     "seconds": _number("--seconds", 1, 600, "Duration of each rate."),
     "events": _number("--events", 1, 10**9, "Events in the backlog."),
     "trials": _TRIALS,
-    "backlog_rate": _number("--backlog-rate", 1, None, "Events per second at which to publish the backlog."),
     "linger_ms": _number("--linger-ms", 0, 10_000, "Publish the backlog with this linger.ms."),
-    "client": _option(str | None, "--client NAME", "Kafka client of Readers and Subscribers, if not the default."),
     "trigger_ms": _option(str | None, "--trigger-ms N|auto", "The job's trigger, if not the default."),
 }
 _SERVICES = {
