@@ -3,7 +3,17 @@
 Timestamp size is computed from the subscriptions, and the traffic between the paper's servers from its protocol.
 Latency and throughput are measured on the real job.
 
-`page` has the method of each figure, and `--out` writes it with the results.
+The workload is the paper's, and a subscription is a pair of a subscriber and a topic.
+
+Size. Every topic counts once and is a member of its own group, so an unsubscribed topic has size 1. Group sizes are a
+mean over topics, while deltas are a mean over events, without keyframes and each topic's first event.
+
+Latency and throughput. The job, one broker, the publisher and the consumer share one machine, with no emulated links.
+There are 1,000 keys on four Kafka partitions, 200-byte events and 1,000 subscribers, with m = 1. Each point is one
+phase at a steady rate, after a warm-up. Throughput includes the final latency.
+
+Bandwidth. 1,000 clients are spread evenly over five sites, with m = 2. `paper` has the assumptions. The stamps' share
+of the bytes is measured in the same phases as the latency.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -12,11 +22,10 @@ from pathlib import Path
 from typing import Any
 
 from totalorder.bench.figures.live import Domains, LoadPoint, Seen, measured
-from totalorder.bench.figures.page import page
 from totalorder.bench.figures.panels import draw_all
 from totalorder.bench.figures.paper import SERVERS, Forwarded, forwarded_by_site
 from totalorder.bench.figures.size import TimestampSize, timestamp_sizes
-from totalorder.bench.harness.outcome import Outcome, Request, Size, Table, progress, write_json, write_text
+from totalorder.bench.harness.outcome import Outcome, Request, Size, Table, progress, write_json
 from totalorder.bench.workload import SHAPES, Workload
 
 TOPICS = 1_000
@@ -99,7 +108,7 @@ class Found:
 
 
 def run(request: Request) -> Outcome:
-    """Measures all figures. The outcome writes the plots, the data and a page to `request.out`."""
+    """Measures all figures. The outcome writes the plots and the data to `request.out`."""
     plan = PLANS[request.size]
     found = Found(
         sizes=_sizes(plan),
@@ -107,13 +116,11 @@ def run(request: Request) -> Outcome:
         live=measured(plan.live, plan.loads()),
     )
     data = summary(plan, found)
-    shown = tables(data)
 
     def write() -> list[Path]:
-        out, text = request.out, page(shown)
-        return [*draw_all(out, data), write_json(out / "figures.json", data), write_text(out / "index.md", text)]
+        return [*draw_all(request.out, data), write_json(request.out / "figures.json", data)]
 
-    return Outcome(data=data, tables=shown, write=write)
+    return Outcome(data=data, tables=tables(data), write=write)
 
 
 def _sizes(plan: FiguresPlan) -> Sizes:

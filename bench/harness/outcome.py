@@ -44,23 +44,11 @@ def cell(value: float | str | None, digits: int) -> str:
     return "-" if value is None else value if isinstance(value, str) else f"{value:,.{digits}f}"
 
 
-def markdown(table: Table) -> str:
-    """Formats a table and its title as Markdown."""
-    ruler = ["---", *["---:"] * (len(table.columns) - 1)]
-    rows = [f"| {' | '.join(cells)} |" for cells in (table.columns, ruler, *table.rows)]
-    return "\n".join([f"{table.title}:", "", *rows, ""])
-
-
-def write_text(path: Path, text: str) -> Path:
-    """Writes a text file, creates its directory if needed and returns the path."""
-    path.parent.mkdir(parents=True, exist_ok=True)
-    path.write_text(text, encoding="utf-8")
-    return path
-
-
 def write_json(path: Path, data: Mapping[str, Any]) -> Path:
-    """Writes a benchmark's data and returns the path."""
-    return write_text(path, json.dumps(data, indent=1))
+    """Writes a benchmark's data, creates its directory if needed and returns the path."""
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_text(json.dumps(data, indent=1), encoding="utf-8")
+    return path
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -11,7 +11,6 @@ from models.paper import PaperModel
 from totalorder.bench.domain import Domain
 from totalorder.bench.figures.command import PLANS, FiguresPlan, Found, summary as data_of, tables
 from totalorder.bench.figures.live import Seen, SendTimes, stamp_times, summary, times_of
-from totalorder.bench.figures.page import page
 from totalorder.bench.figures.panels import draw_all
 from totalorder.bench.figures.paper import SERVERS, Forwarded, forwarded, forwarded_by_site
 from totalorder.bench.figures.size import TimestampSize, delta_entries, timestamp_sizes
@@ -173,7 +172,7 @@ def test_results_appear_in_the_data_and_the_tables(size: Size) -> None:
 def test_every_picture_is_on_the_page(tmp_path: Path) -> None:
     plan = PLANS[Size.FULL]
     data = data_of(plan, found_for(plan))
-    text = page(tables(data))
+    text = (Path(__file__).parents[2] / "docs/performance/papers.md").read_text(encoding="utf-8")
     for path in draw_all(tmp_path / "new", data):
         assert path.read_bytes().startswith(b"\x89PNG")
         assert f"]({path.name})" in text
