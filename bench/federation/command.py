@@ -12,9 +12,8 @@ from typing import Any
 
 import numpy as np
 
-from totalorder.bench.federation.merging import merge_rate
 from totalorder.bench.harness.lifecycle import wait_until
-from totalorder.bench.harness.outcome import Outcome, Request, Table, progress
+from totalorder.bench.harness.outcome import Outcome, Request, Table, cell, progress
 from totalorder.config import Settings
 from totalorder.demo.sites.deployment import TIMEOUT_S, Deployment, deployed, topic_of
 from totalorder.demo.sites.proxy import FAR
@@ -120,9 +119,11 @@ def run(request: Request) -> Outcome:
         load.run(_ALL, low_rate, seconds / 4)
         phases["busy"] = load.run(_ALL, low_rate, seconds)
         phases["idle"] = load.run([_NEAR], low_rate // 3, seconds)
-    merges = {count: merge_rate(count, burst // 10) for count in (1, 2, 10, 100)}
-    data = {"phases": phases, "ratios": _ratios(phases), "stamped_per_s": [one, two], "merged_per_s": merges}
-    tables = [_latencies(phases), _summary(_ratios(phases), rate), _scaling(one, two, merges)]
+    data = {"phases": phases, "ratios": _ratios(phases), "stamped_per_s": [one, two]}
+    stamped = Table(
+        title="Events stamped per second", columns=["One domain", "Two"], rows=[[cell(one, 0), cell(two, 0)]]
+    )
+    tables = [_latencies(phases), _summary(_ratios(phases), rate), stamped]
     return Outcome(data=data, tables=tables, broken=[] if load.agree else ["the readers' orders differ"])
 
 
@@ -157,10 +158,3 @@ def _summary(ratios: Mapping[str, float], rate: int) -> Table:
         ["The same by stamps", f"{ratios['stamps_bytes']:,.0f}"],
     ]
     return Table(title="Cost of the far sites", columns=["Figure", "Value"], rows=rows)
-
-
-def _scaling(one: float, two: float, merges: Mapping[int, float]) -> Table:
-    measured = {1: f"{one:,.0f}", 2: f"{two:,.0f}"}
-    rows = [[str(n), measured.get(n, ""), f"{n * one:,.0f}", f"{merged:,.0f}"] for n, merged in merges.items()]
-    columns = ["Domains", "Stamped on this machine", "Model: a machine for each", "One merge of all"]
-    return Table(title="Events per second of several domains in one cluster", columns=columns, rows=rows)
