@@ -8,8 +8,7 @@ stamps and encodes 2,500 events after a warm-up, and "save" and "read" encode an
 if a growth exponent exceeds 0.5 for a cost per event or pair, or 1 for the state.
 """
 
-import csv
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from functools import partial
 from pathlib import Path
@@ -70,8 +69,6 @@ class Point:
     """The time to encode the hot and cold state. The job encodes the cold one only if subscriptions or names change."""
     recovery_ms: float
     """The time to decode the hot and cold state."""
-    first_batch_ms: float
-    """The time for the first batch after decoding, which rebuilds the data derived from the state."""
 
 
 READING = "recovery_ms by bytes"
@@ -88,7 +85,7 @@ CLAIMS: Mapping[str, float | None] = {
 
 
 def run(request: Request) -> Outcome:
-    """Measures both series. The outcome writes the plots and a CSV file of all points to `request.out`."""
+    """Measures both series. The outcome writes the plots to `request.out`."""
     by_topics, by_subscriptions = request.size.pick(smoke=_SMOKE, quick=_QUICK, full=_FULL)
     known: dict[Scale, Point] = {}
     for scale in dict.fromkeys((*by_topics, *by_subscriptions)):
@@ -102,8 +99,7 @@ def run(request: Request) -> Outcome:
     broken = exceeded(slopes)
 
     def write() -> list[Path]:
-        plots = [_plot(request.out / f"growth-{axis.replace('_', '-')}.png", lines[axis], axis) for axis in lines]
-        return [_csv(request.out / "growth.csv", known.values()), *plots]
+        return [_plot(request.out / f"growth-{axis.replace('_', '-')}.png", lines[axis], axis) for axis in lines]
 
     return Outcome(
         data={
@@ -141,9 +137,7 @@ def measure(scale: Scale) -> Point:
     domain.run(domain.next_batch(_SETTLE))
     batch_s, entries = median_low(_batch(domain) for _ in range(_REPEATS))
     (hot, cold), save_s = median_of(_REPEATS, lambda: (encode_hot(domain.state.hot), encode_cold(domain.state.cold)))
-    recovered, recovery_s = median_of(_REPEATS, lambda: State(hot=decode_hot(hot), cold=decode_cold(cold)))
-    domain.state = recovered
-    first_s, _ = _batch(domain)
+    _, recovery_s = median_of(_REPEATS, lambda: State(hot=decode_hot(hot), cold=decode_cold(cold)))
     return Point(
         **asdict(scale),
         topic_subscriptions=scale.topic_subscriptions,
@@ -156,7 +150,6 @@ def measure(scale: Scale) -> Point:
         cold_bytes=len(cold),
         save_ms=round(save_s * 1e3, 2),
         recovery_ms=round(recovery_s * 1e3, 2),
-        first_batch_ms=round(first_s * 1e3, 2),
     )
 
 
@@ -217,15 +210,6 @@ def exceeded(slopes: Mapping[str, Mapping[str, float]]) -> list[str]:
 
 def _label(name: str) -> str:
     return name.replace("topic_subscription", "topic-subscription").replace("_", " ")
-
-
-def _csv(path: Path, points: Iterable[Point]) -> Path:
-    path.parent.mkdir(parents=True, exist_ok=True)
-    with path.open("w", newline="", encoding="utf-8") as file:
-        writer = csv.DictWriter(file, fieldnames=list(Point.__dataclass_fields__))
-        writer.writeheader()
-        writer.writerows(asdict(point) for point in points)
-    return path
 
 
 def _plot(path: Path, points: Sequence[Point], axis: str) -> Path:

@@ -1,6 +1,5 @@
 """`totalorder bench growth`: the exponents, the measurements of one domain and the output files."""
 
-import csv
 import json
 from pathlib import Path
 
@@ -31,7 +30,7 @@ def test_point_measurements_grow_with_the_subscription_size() -> None:
     seconds = small.topic_subscriptions * small.topic_subscription_us / 1e6
     assert small.subscriptions_per_s == pytest.approx(50 / seconds, rel=0.02)
     assert 0 < small.entries_per_event < large.entries_per_event <= 19
-    assert min(small.batch_ms, small.save_ms, small.recovery_ms, small.first_batch_ms) > 0
+    assert min(small.batch_ms, small.save_ms, small.recovery_ms) > 0
 
 
 def test_machine_independent_exponents_stay_within_their_claims(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -72,7 +71,7 @@ def test_only_the_smallest_sizes_may_exceed_a_claim(
 
 
 @pytest.mark.slow
-def test_run_returns_and_writes_points_and_exponents(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_run_returns_and_writes_points_and_exponents(tmp_path: Path) -> None:
     outcome = growth.run(Request(size=Size.SMOKE, out=tmp_path / "new"))
     data = json.loads(json.dumps(outcome.data))
     assert data.keys() == {*AXES, "claims_held"}
@@ -84,8 +83,6 @@ def test_run_returns_and_writes_points_and_exponents(tmp_path: Path, capsys: pyt
     assert data["topic_subscriptions"]["slopes"]["cold_bytes"] > 0.5
     assert not (tmp_path / "new").exists()
     files = outcome.write()
-    with (tmp_path / "new" / "growth.csv").open() as file:
-        assert len(list(csv.DictReader(file))) == len(capsys.readouterr().err.splitlines())
     assert {path.name for path in files} == {path.name for path in (tmp_path / "new").iterdir()}
     assert all(path.read_bytes()[:4] == b"\x89PNG" for path in files if path.suffix == ".png")
     assert all(len(row) == len(table.columns) for table in outcome.tables for row in table.rows)
