@@ -49,23 +49,16 @@ _RATES = {
         "Any of plain, stamps, live, subscriber, iterator, stamps-subscriber and export.",
     ),
     "partitions": _option(str | None, "--partitions N,…", "Total numbers of event partitions."),
-    "compression": _option(str | None, "--compression NAME,…", "Any of lz4 and none."),
     "rates": _option(str | None, "--rates N,…", "Events per second at which to measure latency."),
     "seconds": _number("--seconds", 1, 600, "Duration of each rate."),
     "events": _number("--events", 1, 10**9, "Events in the backlog."),
     "trials": _TRIALS,
-    "backlog_rate": _number("--backlog-rate", 1, None, "Events per second at which to publish the backlog."),
     "linger_ms": _number("--linger-ms", 0, 10_000, "Publish the backlog with this linger.ms."),
-    "client": _option(str | None, "--client NAME", "Kafka client of Readers and Subscribers, if not the default."),
     "trigger_ms": _option(str | None, "--trigger-ms N|auto", "The job's trigger, if not the default."),
 }
 _SERVICES = {
     "only": _only("backlog, live, restart or bank, or a row, such as sqlite."),
     "trials": _TRIALS,
-    "seconds": _number("--seconds", 1, 300, "Timed duration of each trial."),
-    "events": _number("--events", 1_000, 10**7, "Events in the backlog."),
-    "batch_size": _number("--batch-size", 1, 10_000, "The services' batch_size on databases."),
-    "profile": _option(Path | None, "--profile DIR", "Write each trial's CPU profile to DIR. It slows the trials."),
 }
 _REPLICAS = {
     "only": _only(
@@ -75,10 +68,6 @@ _REPLICAS = {
     "trials": _TRIALS,
     "beside": _option(Path | None, "--beside PYTHON", "A Python that has Quix Streams, for the part quix."),
     "against": _option(Path | None, "--against DIR", "Compare with the release that is installed in DIR."),
-}
-_LINEAGE = {
-    "only": _only("backlogs, or steady (30 minutes)."),
-    "config": _option(Path | None, "--config FILE", "The lineage job's settings for the part steady."),
 }
 
 
@@ -92,10 +81,7 @@ class _Benchmark(NamedTuple):
 _BENCHMARKS = {
     "kernel": _Benchmark("Stamps per second of the compiled kernel, compared with a Python version."),
     "job": _Benchmark("Throughput of the sequencer job, compared with Spark queries that only copy."),
-    "latency": _Benchmark(
-        "Live delivery during restarts of the job and of services, and the cost of the job's trigger.",
-        {"only": _only("restart, pace or resume.")},
-    ),
+    "latency": _Benchmark("The cost of the job's trigger, and live delivery during restarts of the job."),
     "rates": _Benchmark(
         "The highest rate, CPU time and memory of each way of reading, compared with a plain consumer.", _RATES
     ),
@@ -109,18 +95,17 @@ _BENCHMARKS = {
     "growth": _Benchmark("Cost of an event and of a subscription as topics and subscriptions grow.", _OUT),
     "shards": _Benchmark("The sequencer job with 1, 2 and 4 shards on separate executors."),
     "figures": _Benchmark("The paper's figures, measured on this machine.", _OUT),
-    "relay": _Benchmark("Fan-out, memory and failover of relays, compared with a bare aiohttp server and NATS."),
+    "relay": _Benchmark("Fan-out, memory and failover of relays."),
     "scribe": _Benchmark(
         "Hops, delay penalty and stress of Scribe trees, simulated with the relay's routing code.", _OUT
     ),
     "replication": _Benchmark("The nine on-demand replication protocols and the relay's protocol, simulated.", _OUT),
-    "edge": _Benchmark("Latency, late deliveries and traffic of an edge group on real processes, compared with NATS."),
+    "edge": _Benchmark("Latency, late deliveries and traffic of an edge group on real processes."),
     "sites": _Benchmark(
         "The paper's figures 9 to 14 on five sites, simulated for its chain of topic managers and for the merge.", _OUT
     ),
     "federation": _Benchmark("Latency and traffic across sites, on real brokers and jobs with delayed links."),
-    "lineage": _Benchmark("The lineage job and the audits, compared with ordering the same backlog.", _LINEAGE),
-    "cdc": _Benchmark("A database replica, compared with pgbench, with row-by-row appliers and with a plain consumer."),
+    "lineage": _Benchmark("Time and CPU time of the lineage job on a backlog."),
     "epto": _Benchmark("The figures of the EpTO paper, simulated with the edge group's ordering code.", _OUT),
 }
 
@@ -156,9 +141,7 @@ def _measure(
     require("bench")
     flags = {key: value for key, value in values.items() if value is not None}
     if out is not None:
-        _make(out, "--out")
-    if "profile" in flags:
-        _make(flags["profile"], "--profile")
+        _make(out)
     out = out or Path()
 
     from totalorder.bench.harness.outcome import Request, Size, progress
@@ -184,14 +167,12 @@ def _measure(
         )
 
 
-def _make(out: Path, flag: str) -> None:
+def _make(out: Path) -> None:
     """Creates the output directory before the benchmark runs, so that a bad path fails early."""
     try:
         out.mkdir(parents=True, exist_ok=True)
     except OSError as error:
-        raise SettingsError(
-            f"{flag}: {out} cannot be created: {error.strerror}", remedy="Name another folder"
-        ) from None
+        raise SettingsError(f"--out: {out} cannot be created: {error.strerror}", remedy="Name another folder") from None
 
 
 def _written(outcome: "Outcome", out: Path) -> Sequence[Path]:
