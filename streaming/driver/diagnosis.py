@@ -41,6 +41,8 @@ class Diagnosis:
     findings: list[Finding] = field(default_factory=list)
     topics: list[own_topics.NewTopic] = field(default_factory=list)
     acls: dict[str, list[permissions.Acl]] = field(default_factory=dict)
+    lacks_permission: bool = False
+    """Whether a check failed because of the ACLs."""
 
     @property
     def failures(self) -> int:
@@ -88,6 +90,10 @@ class _Checks:
     def _add(self, check: str, status: Status, text: str) -> None:
         self._found.findings.append(Finding(check, status, text))
 
+    def _add_missing_permission(self, check: str, text: str) -> None:
+        self._found.lacks_permission = True
+        self._add(check, "failed", text)
+
     def _has_failed(self, *checks: str) -> bool:
         return any(found.status == "failed" and found.check in checks for found in self._found.findings)
 
@@ -95,6 +101,8 @@ class _Checks:
     def _check(self, name: str) -> Iterator[None]:
         try:
             yield
+        except permissions.MissingPermission as error:
+            self._add_missing_permission(name, str(error))
         except Error as error:
             self._add(name, "failed", str(error))
 
@@ -129,7 +137,7 @@ class _Checks:
         needed = permissions.acls(settings, self._events)["sequencer"]
         for acl in permissions.lacking(needed, self._allowed):
             text = f"Missing permission: {', '.join(acl.operations)} on topic {few(acl.topics, _NAMED)}"
-            self._add("permissions", "failed", text)
+            self._add_missing_permission("permissions", text)
         if unknown := sorted(name for name, found in self._allowed.items() if found is None):
             self._add("permissions", "warning", f"The broker does not report permissions for {few(unknown, _NAMED)}")
         elif not self._has_failed("permissions"):
@@ -142,7 +150,7 @@ class _Checks:
         self._found.topics = [creation.topic for creation in creations]
         if forbidden := [creation.topic.name for creation in creations if creation.is_forbidden]:
             text = f"Missing permission: Create on topic {', '.join(forbidden)}. Grant it, or create the topics below"
-            self._add("topics", "failed", text)
+            self._add_missing_permission("topics", text)
         problems = creation_problems(creation for creation in creations if not creation.is_forbidden)
         readable = {name for name, found in self._allowed.items() if found is None or "DESCRIBE_CONFIGS" in found}
         problems += own_topics.own_problems(settings, admin.facts(readable & settings.own_topics.own()))

@@ -72,8 +72,7 @@ def run(
     if as_json:
         print(json_line(_as_json(found)))
     else:
-        is_lacking = any(finding.text.startswith("Missing permission") for finding in found.findings)
-        with_acls = acls or is_lacking or bool(exports or groups)
+        with_acls = acls or found.lacks_permission or bool(exports or groups)
         print(escape_controls("\n".join(_lines(found, with_acls=with_acls, pattern=settings.topic_pattern))))
     if found.failures:
         raise typer.Exit(1)

@@ -6,9 +6,14 @@ from collections.abc import Collection, Iterator, Mapping
 from typing import Any, NamedTuple
 
 from totalorder.config import Settings
+from totalorder.errors import PreflightFailed
 from totalorder.sequencer.wire.names import DomainTopics
 
 READ, WRITE, DELETE, CREATE, DESCRIBE_CONFIGS = "Read", "Write", "Delete", "Create", "DescribeConfigs"
+
+
+class MissingPermission(PreflightFailed):
+    """ACLs hide a topic or its configs from this user."""
 
 
 class Acl(NamedTuple):

@@ -7,9 +7,10 @@ from typing import Any
 import structlog
 
 from totalorder.config import Settings
-from totalorder.errors import BrokerUnavailable, PreflightFailed
+from totalorder.errors import BrokerUnavailable
 from totalorder.jobs.topics import own_topics, permissions
 from totalorder.jobs.topics.facts import TopicFacts, refuse
+from totalorder.jobs.topics.permissions import MissingPermission
 from totalorder.kafka.connection.metadata import MetadataClient
 from totalorder.kafka.connection.protocol import Address
 from totalorder.kafka.errors import is_unknown_topic, raise_for_code
@@ -155,7 +156,7 @@ class TopicAdmin:
     def facts(self, names: Iterable[str]) -> dict[str, TopicFacts]:
         """Describes those of the topics that exist.
 
-        Raises PreflightFailed if a permission is missing, and BrokerUnavailable if they change during every attempt.
+        Raises MissingPermission if ACLs hide one, and BrokerUnavailable if they change during every attempt.
         """
         names = list(names)
         for _ in range(_ATTEMPTS):
@@ -274,7 +275,7 @@ class TopicAdmin:
         return list(self._call(self._admin.describe_topics, wanted)) if wanted else []
 
     def _described(self, names: Iterable[str]) -> dict[str, dict[str, Any]]:
-        """Returns the metadata of the topics that exist. Raises PreflightFailed if ACLs hide one."""
+        """Returns the metadata of the topics that exist. Raises MissingPermission if ACLs hide one."""
         topics = [topic for topic in self._metadata(names) if topic["error_code"] != _UNKNOWN_TOPIC]
         if hidden := sorted(topic["name"] for topic in topics if topic["error_code"] in FORBIDDEN):
             raise self._hidden(hidden)
@@ -282,7 +283,7 @@ class TopicAdmin:
             self._call(raise_for_code, topic["error_code"], f"describing topic {topic['name']}")
         return {topic["name"]: topic for topic in topics}
 
-    def _hidden(self, names: Sequence[str]) -> PreflightFailed:
+    def _hidden(self, names: Sequence[str]) -> MissingPermission:
         """Returns the error for topics that ACLs hide.
 
         If that is a single own topic, such as one that a new release needs, the error has the commands that add it.
@@ -294,7 +295,7 @@ class TopicAdmin:
         (acl,) = permissions.lacking(permissions.acls(settings, ())["sequencer"], {names[0]: ()})
         create = own_topics.replicated(settings, new[0], len(self.brokers())).command
         remedy = f"Run `{acl.command('User:NAME')}`. If the topic does not exist, also run `{create}`"
-        return PreflightFailed(error.what, remedy=remedy)
+        return MissingPermission(error.what, remedy=remedy)
 
     def _configs(self, names: list[str], keys: list[str] | None = None) -> dict[str, dict[str, str]]:
         """Returns the configuration of each topic, limited to `keys` if given."""
@@ -326,8 +327,8 @@ def _operations(topic: Mapping[str, Any]) -> frozenset[str] | None:
     return frozenset(found) if found else None
 
 
-def _missing(permission: str, topics: Sequence[str]) -> PreflightFailed:
-    return PreflightFailed(
+def _missing(permission: str, topics: Sequence[str]) -> MissingPermission:
+    return MissingPermission(
         f"Missing permission: {permission} on topic {few(topics, _NAMED)}", remedy=f"Grant it. {_SEE_CHECK}"
     )
 
