@@ -197,6 +197,11 @@ def printable(value: bytes) -> str:
     return "".join(char if char.isprintable() else char.encode("unicode_escape").decode() for char in text)
 
 
+def shown(text: str) -> str:
+    """Escapes untrusted text so that it cannot affect the terminal."""
+    return printable(text.encode("utf-8", "backslashreplace"))
+
+
 @contextmanager
 def logging_to(handler: logging.Handler, name: str, level: int | None = None) -> Iterator[logging.Logger]:
     """Adds a handler to the logger `name` during the block, and restores the logger's level afterwards."""

@@ -17,7 +17,7 @@ from totalorder.cli.options import (
     Kafka,
     kafka_settings,
     option,
-    printable,
+    shown,
 )
 from totalorder.errors import Error, SettingsError, WireError
 from totalorder.text import did_you_mean
@@ -253,7 +253,7 @@ def _parked(transport: "Transport", topic: str) -> dict[str, _Entry]:
                 passed_over += 1
                 if passed_over <= _MAX_SKIPS_SHOWN:
                     place = f"{record.topic}[{record.partition}]@{record.offset}"
-                    print(f"skipped {place}, {_shown(parked.what)}", file=sys.stderr)
+                    print(f"skipped {place}, {shown(parked.what)}", file=sys.stderr)
                 continue
             found.pop(newest.pop(record.key, ""), None)
             if parked is not None:
@@ -296,7 +296,7 @@ def _read(record: "Record") -> "ParkedEvent | WireError | None":
 
 
 def _event(about: "DeadLetterHeader") -> str:
-    return _shown(about.label)
+    return shown(about.label)
 
 
 def _text_line(where: str, about: "DeadLetterHeader") -> str:
@@ -306,7 +306,7 @@ def _text_line(where: str, about: "DeadLetterHeader") -> str:
         when = datetime.fromtimestamp(about.parked_ms / 1000, UTC).isoformat(timespec="seconds")
     except (OverflowError, ValueError, OSError):
         when = f"{about.parked_ms} ms"
-    return f"{where:>8}  {_event(about)}  by {_shown(about.id)} {when}, attempt {about.attempts}: {_shown(about.error)}"
+    return f"{where:>8}  {_event(about)}  by {shown(about.id)} {when}, attempt {about.attempts}: {shown(about.error)}"
 
 
 def _json_line(where: str, parked: "ParkedEvent") -> str:
@@ -315,8 +315,3 @@ def _json_line(where: str, parked: "ParkedEvent") -> str:
     headers = [{"name": name, **bytes_field("value", value)} for name, value in parked.headers]
     own = {**bytes_field("key", parked.key), **bytes_field("value", parked.value), "headers": headers}
     return json.dumps({"at": where, **asdict(parked.about), **own}, ensure_ascii=False)
-
-
-def _shown(text: str) -> str:
-    """Escapes untrusted text so that it cannot affect the terminal."""
-    return printable(text.encode("utf-8", "backslashreplace"))

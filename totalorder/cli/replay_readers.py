@@ -5,7 +5,8 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from functools import cache
 
-from totalorder.cli.replay_targets import Target, shown
+from totalorder.cli.options import shown
+from totalorder.cli.replay_targets import Target
 from totalorder.errors import Error
 from totalorder.kafka.scan import records_of
 from totalorder.kafka.transport import Partition, Record, Transport

@@ -4,7 +4,7 @@ from contextlib import suppress
 from functools import cache
 from typing import Literal, NamedTuple
 
-from totalorder.cli.options import printable
+from totalorder.cli.options import shown
 from totalorder.errors import BrokerUnavailable, Error, SettingsError
 from totalorder.kafka.producing.state import KEY, MAX_STATE_BYTES
 from totalorder.kafka.scan import records_of
@@ -120,8 +120,3 @@ def _stays(parked: ParkedEvent, reason: str, other: str) -> Error:
 
 def _last_header(parked: ParkedEvent, name: str) -> str:
     return (dict(parked.headers).get(name) or b"").decode(errors="replace")
-
-
-def shown(text: str) -> str:
-    """Escapes untrusted text so that it cannot affect the terminal."""
-    return printable(text.encode("utf-8", "backslashreplace"))

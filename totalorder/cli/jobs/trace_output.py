@@ -6,7 +6,7 @@ from dataclasses import asdict
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
-from totalorder.cli.options import printable
+from totalorder.cli.options import shown
 from totalorder.cli.subscribe import bytes_field
 from totalorder.sequencer.wire.receipts import REJECTED
 from totalorder.sinks.trace.timeline import Coverage, Delivery, EventTrace, SubscriberTrace, Trace
@@ -47,15 +47,15 @@ def lines(trace: Trace, *, now_ms: int) -> Iterator[str]:
 
 
 def _event_lines(event: EventTrace) -> Iterator[str]:
-    title = f"{_text(event.kafka_topic)}, partition {event.partition}, offset {event.offset}"
+    title = f"{shown(event.kafka_topic)}, partition {event.partition}, offset {event.offset}"
     if event.topic != event.kafka_topic:
-        title += f", topic {_text(event.topic)}"
+        title += f", topic {shown(event.topic)}"
     if event.key is not None:
         title += f", key {_key_text(event.key)}"
     yield title
     if (origin := event.copy_of) is not None:
-        site = "" if origin.site is None else f" at site {_text(origin.site)}"
-        yield f"  a copy of {_text(origin.topic)}, partition {origin.partition}, offset {origin.offset}{site}"
+        site = "" if origin.site is None else f" at site {shown(origin.site)}"
+        yield f"  a copy of {shown(origin.topic)}, partition {origin.partition}, offset {origin.offset}{site}"
 
     steps = [
         (event.published_ms, "published"),
@@ -65,12 +65,12 @@ def _event_lines(event: EventTrace) -> Iterator[str]:
     timed = [(time_ms, text) for time_ms, text in steps if time_ms is not None]
     untimed = []
     for subscriber in event.subscribers:
-        name = _text(subscriber.subscriber)
+        name = shown(subscriber.subscriber)
         reported = (delivery for delivery in subscriber.deliveries if not delivery.inferred)
         timed += ((delivery.time_ms, f"{name}: {_delivery_text(delivery)}{_notes(delivery)}") for delivery in reported)
         if subscriber.state in _STATES:
             untimed.append(f"{name}: {_state_text(subscriber)}")
-    untimed += (f"the replicas of {_text(service)} DIFFER at this event" for service in event.differing)
+    untimed += (f"the replicas of {shown(service)} DIFFER at this event" for service in event.differing)
 
     for time_ms, text in sorted(timed, key=lambda step: step[0]):
         is_start = event.published_ms is None or text == "published"
@@ -84,22 +84,22 @@ def _delivery_text(delivery: Delivery) -> str:
     if delivery.is_reset:
         return "skipped by a reset"
     if delivery.outcome == "acknowledged" and (delivery.error or "").startswith(REJECTED):
-        return f"rejected ({_text((delivery.error or '').removeprefix(REJECTED))})"
-    text = _OUTCOMES.get(delivery.outcome) or _text(delivery.outcome or "")
+        return f"rejected ({shown((delivery.error or '').removeprefix(REJECTED))})"
+    text = _OUTCOMES.get(delivery.outcome) or shown(delivery.outcome or "")
     if delivery.tag in ("lost", "lost again"):
         text = "got a loss notice instead"
     if delivery.attempts and (delivery.attempts > 1 or delivery.error):
         text += f" after {delivery.attempts:,} attempt{'s' if delivery.attempts > 1 else ''}"
     if delivery.error:
-        text += f" ({_text(delivery.error)})"
+        text += f" ({shown(delivery.error)})"
     if delivery.tag not in (None, "lost", "compacted"):
-        text += f", tagged {_text(delivery.tag or '')}"
+        text += f", tagged {shown(delivery.tag or '')}"
     return text
 
 
 def _notes(delivery: Delivery) -> str:
     digest = "" if delivery.digest is None else f", digest {delivery.digest:08x}"
-    return digest if delivery.code_version is None else f"{digest}, code {_text(delivery.code_version)}"
+    return digest if delivery.code_version is None else f"{digest}, code {shown(delivery.code_version)}"
 
 
 def _state_text(subscriber: SubscriberTrace) -> str:
@@ -122,17 +122,13 @@ def _coverage_lines(coverage: Coverage, now_ms: int) -> Iterator[str]:
             yield f"{events:,} of their {coverage.events:,} events have no recorded {column}, and cannot match."
 
 
-def _text(text: str) -> str:
-    return printable(text.encode(errors="backslashreplace"))
-
-
 def _key_text(key: bytes) -> str:
     """Returns a key as text, or as the digits that --key-hex takes."""
-    shown, more = key[:_SHOWN_KEY_BYTES], "…" if len(key) > _SHOWN_KEY_BYTES else ""
+    head, more = key[:_SHOWN_KEY_BYTES], "…" if len(key) > _SHOWN_KEY_BYTES else ""
     with suppress(UnicodeDecodeError):
         if key.decode().isprintable():
-            return shown.decode(errors="ignore") + more
-    return f"0x{shown.hex()}{more}"
+            return head.decode(errors="ignore") + more
+    return f"0x{head.hex()}{more}"
 
 
 def _time(time_ms: int) -> str:
