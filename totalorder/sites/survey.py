@@ -9,7 +9,7 @@ from totalorder.sites.core.saved import KEY_PREFIX
 from totalorder.sites.core.seals import crossed, electorate
 from totalorder.sites.federation import Federation
 from totalorder.sites.session.client import KafkaSiteClient, Pulse
-from totalorder.sites.session.directory import WAIT_S, unreachable
+from totalorder.sites.session.directory import WAIT_S, at_site, unreachable
 from totalorder.sites.session.threads import KafkaLinks
 
 T = TypeVar("T")
@@ -55,7 +55,7 @@ class Survey:
                     raise unreachable(site, self.timeout_s, None)
                 results[site] = result.result()
             except Error as error:
-                errors[site] = _at_site(site, error)
+                errors[site] = at_site(site, error)
         return results, errors
 
     def require(self, sites: Iterable[str], request: Callable[[KafkaSiteClient], T]) -> dict[str, T]:
@@ -157,7 +157,3 @@ def sealed_from_both_sides(one: str, other: str) -> Contradiction:
         remedy="Choose the side that keeps its order. At the other side, delete <domain>.sites and rebuild the "
         f"subscribers. Then run `totalorder sites join`. See {BOTH_SIDES}",
     )
-
-
-def _at_site(site: str, error: Error) -> Error:
-    return error if repr(site) in error.what else type(error)(f"{error.what} (site {site!r})", remedy=error.remedy)
