@@ -5,6 +5,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from itertools import pairwise
 
 from totalorder.edge.demo.history import Entry
+from totalorder.text import few
 
 ORDER = "One order: events that are not late are sorted by place"
 COMPLETE = "Nothing missing: every event arrived"
@@ -34,8 +35,7 @@ def check(published: Collection[Entry], streams: Mapping[str, Sequence[Entry]]) 
             (SOURCE_ORDER, "has out of order", [label for own in _by_source(first) for label in _inversions(own)]),
         ):
             if examples:
-                more = f" and {len(examples) - _EXAMPLES} more" if len(examples) > _EXAMPLES else ""
-                violations[guarantee].append(f"{name} {problem} {', '.join(examples[:_EXAMPLES])}{more}")
+                violations[guarantee].append(f"{name} {problem} {few(examples, _EXAMPLES)}")
     return violations
 
 
