@@ -316,10 +316,10 @@ def event_ranges(events: pa.Table) -> dict[Source, tuple[int, int]]:
     return {Source(*(row[key] for key in keys)): (row["offset_min"], row["offset_max"] + 1) for row in found}
 
 
-def event_times(times_ms: Ints, missing: npt.NDArray[np.bool_] | bool = False) -> pa.Array:
+def event_times(times_ms: Ints) -> pa.Array:
     """Converts records' timestamps to a column. One that overflows 64 bits in microseconds is null."""
     max_ms = np.iinfo(np.int64).max // 1000
-    return pa.array(times_ms * 1000, mask=missing | (times_ms > max_ms) | (times_ms < -max_ms)).cast(TIME)
+    return pa.array(times_ms * 1000, mask=(times_ms > max_ms) | (times_ms < -max_ms)).cast(TIME)
 
 
 def with_reads(events: pa.Table, reads: pa.Table) -> pa.Table:

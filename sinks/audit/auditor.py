@@ -59,6 +59,6 @@ class Auditor(AuditRunner):
         super().__init__(SparkEngine(spark, root, window, sql=sql), window)
 
     @staticmethod
-    def of_views(spark: SparkSession, *, sql: Iterable[str] | None = None, window: Window = WHOLE) -> AuditRunner:
-        """Creates an auditor for a session in which the window's rows of the tables already exist as views."""
-        return AuditRunner(SparkEngine(spark, None, window, sql=sql), window)
+    def of_views(spark: SparkSession, *, sql: Iterable[str] | None = None) -> AuditRunner:
+        """Creates an auditor for a session in which the tables already exist as views."""
+        return AuditRunner(SparkEngine(spark, None, WHOLE, sql=sql), WHOLE)

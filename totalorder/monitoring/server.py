@@ -181,11 +181,10 @@ class Refresher(Generic[T]):
         value: The newest result. It is None before the first one and after a failure, so it is never out of date.
     """
 
-    def __init__(
-        self, measure: Callable[[], T | None], close: Callable[[], None], interval_s: float = _REFRESH_S
-    ) -> None:
+    def __init__(self, measure: Callable[[], T | None], close: Callable[[], None]) -> None:
         self.value: T | None = None
-        self._measure, self._close, self._interval_s = measure, close, interval_s
+        self._measure = measure
+        self._close = close
         self._stopping = threading.Event()
 
     def __enter__(self) -> Self:
@@ -205,5 +204,5 @@ class Refresher(Generic[T]):
                 if str(error) != logged:
                     logged = str(error)
                     _LOG.warning("Cannot measure the lag: %s", error, exc_info=not isinstance(error, Error))
-            self._stopping.wait(self._interval_s)
+            self._stopping.wait(_REFRESH_S)
         self._close()
