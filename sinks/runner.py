@@ -385,11 +385,11 @@ class Lineage:
     # --- watchdog hooks -----------------------------------------------------------------------------------------------
 
     def ask(self) -> Status:
-        """See `watchdog.Watched`."""
+        """See `watchdog.MonitoredJob`."""
         return ask(self._query)
 
     def step(self, status: Status) -> str | None:
-        """See `watchdog.Watched`. Spark and this process call each other to read and write a batch."""
+        """See `watchdog.MonitoredJob`. Spark and this process call each other to read and write a batch."""
         # A compaction, by this process or another, can take longer than any timeout.
         if self._is_compacting or (self._tables is not None and self._tables.is_waiting):
             return None
@@ -398,11 +398,11 @@ class Lineage:
         return "a batch, while reading and writing its records" if status.is_processing else f"a batch, {status.where}"
 
     def may_end(self, status: Status) -> bool:
-        """See `watchdog.Watched`. On a cluster, the tasks run on other machines."""
+        """See `watchdog.MonitoredJob`. On a cluster, the tasks run on other machines."""
         return not status.stages or is_local(self.settings.master)
 
     def abandon(self, error: Error) -> None:
-        """See `watchdog.Watched`."""
+        """See `watchdog.MonitoredJob`."""
         self._failure = error
         self._on_abandoned(error)
 
