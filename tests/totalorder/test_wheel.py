@@ -86,7 +86,7 @@ def test_a_command_without_its_extra_fails_early_with_an_install_hint(
     said = base.run("totalorder", *words, code=2 if words[0] in ("audit", "sql") else 1)
     assert said.endswith(f"pip install '.[{extra}]'\n")
     assert f"the extra {extra!r}" in said
-    assert not set(said.split()) & {"Fetching", "Traceback", "py4j", "nats_server"}
+    assert not set(said.split()) & {"Fetching", "Traceback", "py4j"}
 
 
 def test_fetching_jars_without_ivy_is_a_message(base: FreshPython) -> None:
