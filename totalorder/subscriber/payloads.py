@@ -4,13 +4,14 @@ A deserializer runs on the first access to `payload`, in the thread or event loo
 """
 
 import json as _json
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from traceback import walk_tb
 from typing import TYPE_CHECKING, Any, TypeVar, overload
 from urllib.parse import urlsplit
 
 from totalorder.errors import EnvironmentProblem
 from totalorder.subscriber.event import Event, describe_error
+from totalorder.subscriber.redaction import causes_of
 
 if TYPE_CHECKING:
     from confluent_kafka.serialization import SerializationContext
@@ -124,15 +125,8 @@ def confluent(
 
 def is_registry_failure(error: BaseException) -> bool:
     """Return whether a deserializer has failed because of its schema registry, rather than the record. Internal."""
-    return any(_is_from_registry_client(each) and not _is_unknown_schema(each) for each in _chain(error))
-
-
-def _chain(error: BaseException | None) -> Iterator[BaseException]:
-    seen = set()
-    while error is not None and id(error) not in seen:
-        seen.add(id(error))
-        yield error
-        error = error.__cause__ or error.__context__
+    chain = (error, *causes_of(error))
+    return any(_is_from_registry_client(each) and not _is_unknown_schema(each) for each in chain)
 
 
 def _is_from_registry_client(error: BaseException) -> bool:

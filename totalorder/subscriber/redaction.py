@@ -9,8 +9,8 @@ import re
 from collections.abc import Callable, Iterator
 from typing import Any
 
-_POSTGRESQL = frozenset(("psycopg", "psycopg2", "pg8000", "asyncpg"))
-_MYSQL = frozenset(("pymysql", "MySQLdb", "mysql", "mariadb", "asyncmy", "aiomysql"))
+POSTGRESQL_DRIVERS = frozenset(("psycopg", "psycopg2", "pg8000", "asyncpg"))
+MYSQL_DRIVERS = frozenset(("pymysql", "MySQLdb", "mysql", "mariadb", "asyncmy", "aiomysql"))
 _PLAIN_STATES = (
     *("08", "0A", "25", "26", "28", "3B", "3D", "3F", "40", "53", "54", "55", "57", "58"),  # sessions and resources
     *("21", "22001", "22003", "22012", "23"),  # constraints and limits. Only the detail has the row
@@ -40,7 +40,7 @@ def message_of(error: BaseException) -> str:
     if (own := _reduced(error)) is not None:
         return own
     message = str(error)
-    for cause in _causes(error):
+    for cause in causes_of(error):
         if (reduced := _reduced(cause)) is not None and str(cause):
             message = message.replace(repr(cause), reduced).replace(str(cause), reduced)
     return message
@@ -48,12 +48,12 @@ def message_of(error: BaseException) -> str:
 
 def is_database_error(error: BaseException) -> bool:
     """Return whether a driver or SQLAlchemy has defined an error's class."""
-    return bool(_packages(error) & {*_POSTGRESQL, *_MYSQL, "sqlite3", "sqlalchemy"})
+    return bool(packages_of(error) & {*POSTGRESQL_DRIVERS, *MYSQL_DRIVERS, "sqlite3", "sqlalchemy"})
 
 
 def redacted(error: BaseException, message: Callable[[BaseException], str] = message_of) -> BaseException:
     """Return an error for `exc_info`. It has the same names, causes and tracebacks, but the results of `message`."""
-    chain = [error, *_causes(error)]
+    chain = [error, *causes_of(error)]
     if all(message(each) == str(each) and not isinstance(each, BaseExceptionGroup) for each in chain):
         return error
     return _stand_in(error, message, set())
@@ -77,7 +77,8 @@ def _stand_in(error: BaseException, message: Callable[[BaseException], str], see
     return made.with_traceback(error.__traceback__)
 
 
-def _causes(error: BaseException) -> Iterator[BaseException]:
+def causes_of(error: BaseException) -> Iterator[BaseException]:
+    """Yield the errors that led to an error, nearest first. A cycle ends the chain."""
     seen = {id(error)}
     while (cause := error.__cause__ or error.__context__) is not None and id(cause) not in seen:
         seen.add(id(cause))
@@ -85,17 +86,23 @@ def _causes(error: BaseException) -> Iterator[BaseException]:
         error = cause
 
 
-def _packages(error: BaseException) -> set[str]:
+def packages_of(error: BaseException) -> set[str]:
+    """Return the packages that define an error's class and its bases. A library may subclass a driver's errors."""
     return {str(each.__module__).partition(".")[0] for each in type(error).__mro__}
+
+
+def mysql_code(error: BaseException) -> object:
+    """Return the number of a MariaDB or MySQL error. For a driver's own error, it may be a message or None."""
+    return getattr(error, "errno", None) or next(iter(error.args), None)
 
 
 def _reduced(error: Any) -> str | None:
     """Return the message for an error of a library that quotes values, or None for any other."""
-    packages = _packages(error)
+    packages = packages_of(error)
     name = type(error).__name__
-    if packages & _POSTGRESQL:
+    if packages & POSTGRESQL_DRIVERS:
         return _of_postgresql(error)
-    if packages & _MYSQL:
+    if packages & MYSQL_DRIVERS:
         return _of_mysql(error)
     if "pydantic_core" in packages and name == "ValidationError":
         problems = (f"{'.'.join(map(str, each['loc'])) or 'value'}: {each['type']}" for each in error.errors())
@@ -133,7 +140,7 @@ def _of_postgresql(error: Any) -> str:
 
 
 def _of_mysql(error: Any) -> str:
-    number = getattr(error, "errno", None) or next(iter(error.args), None)
+    number = mysql_code(error)
     if not isinstance(number, int):
         return str(error) if type(error).__name__ in _CLIENT_CLASSES else "the driver has refused the statement"
     return str(error) if number in _PLAIN_NUMBERS else f"error {number}"

@@ -7,6 +7,7 @@ from enum import Enum, auto
 from traceback import walk_tb
 
 from totalorder.kafka.producing.refusals import RecordsRefused
+from totalorder.subscriber.redaction import MYSQL_DRIVERS, POSTGRESQL_DRIVERS, mysql_code, packages_of
 
 
 class Cause(Enum):
@@ -26,9 +27,8 @@ class Cause(Enum):
     """The database has refused the statement for any other reason, or Kafka has refused a record."""
 
 
-_DRIVERS = frozenset(("psycopg", "psycopg_pool", "psycopg2", "pg8000", "asyncpg"))
-_MYSQL_DRIVERS = frozenset(("pymysql", "MySQLdb", "mysql", "mariadb", "asyncmy", "aiomysql"))
-_KNOWN = {*_DRIVERS, *_MYSQL_DRIVERS, "sqlite3", "sqlalchemy"}
+_DRIVERS = POSTGRESQL_DRIVERS | {"psycopg_pool"}
+_KNOWN = {*_DRIVERS, *MYSQL_DRIVERS, "sqlite3", "sqlalchemy"}
 _SQLSTATES = {
     Cause.CONFLICT: ("40001", "40P01"),
     Cause.LOCKED: ("55P03",),
@@ -100,9 +100,9 @@ def omits_column(error: BaseException, unrelated: BaseException | None = None) -
     chain = list(_chain(error, {id(unrelated)}))
     statements = [text for each in chain if isinstance(text := getattr(each, "statement", None), str)]
     for each in chain:
-        packages = _packages(each)
+        packages = packages_of(each)
         is_sqlite = isinstance(each, sqlite3.Error)
-        if packages & _MYSQL_DRIVERS and _mysql_code(each) in _MYSQL_OMITTED:
+        if packages & MYSQL_DRIVERS and mysql_code(each) in _MYSQL_OMITTED:
             return True
         if is_sqlite and _SQLITE_TOO_FEW.match(str(each)):
             return True
@@ -158,7 +158,7 @@ def _chain(error: BaseException | None, seen: set[int]) -> Iterator[BaseExceptio
 
 
 def _own_cause(error: BaseException) -> Cause | None:
-    packages = _packages(error)
+    packages = packages_of(error)
     if isinstance(error, RecordsRefused):
         return Cause.REJECTED
 
@@ -171,10 +171,10 @@ def _own_cause(error: BaseException) -> Cause | None:
     if packages & _DRIVERS:
         return _postgresql_cause(error)
 
-    if packages & _MYSQL_DRIVERS:
+    if packages & MYSQL_DRIVERS:
         if type(error).__name__ == "PoolError":
             return Cause.UNAVAILABLE
-        code = _mysql_code(error)
+        code = mysql_code(error)
         if code == 1305 and "SAVEPOINT" in str(error):
             return None
         return next((cause for cause, codes in _MYSQL_CODES.items() if code in codes), None)
@@ -194,17 +194,13 @@ def _own_cause(error: BaseException) -> Cause | None:
 
 def _is_from_driver(error: BaseException) -> bool:
     packages = {_package(frame.f_globals.get("__name__")) for frame, _ in walk_tb(error.__traceback__)}
-    return bool(packages & (_DRIVERS | _MYSQL_DRIVERS))
+    return bool(packages & (_DRIVERS | MYSQL_DRIVERS))
 
 
 def _is_timeout_of_driver(error: OSError) -> bool:
     """Return whether `asyncio.timeout` or `wait_for` has cancelled a wait for a driver or its pool."""
     cancellation = error.__cause__ or error.__context__  # Early releases of Python 3.11 set only the latter.
     return isinstance(error, TimeoutError) and cancellation is not None and _is_from_driver(cancellation)
-
-
-def _mysql_code(error: BaseException) -> object:
-    return getattr(error, "errno", None) or next(iter(error.args), None)
 
 
 def _sqlstate(error: BaseException) -> str | None:
@@ -234,10 +230,6 @@ def _postgresql_cause(error: BaseException) -> Cause | None:
 
 def _by_prefix(table: dict[Cause, tuple[str, ...]], code: str) -> Cause:
     return next((cause for cause, prefixes in table.items() if code.startswith(prefixes)), Cause.REJECTED)
-
-
-def _packages(error: BaseException) -> set[str]:
-    return {_package(each.__module__) for each in type(error).__mro__}  # a library may subclass a driver's errors
 
 
 def _package(module: object) -> str:
