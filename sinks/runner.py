@@ -19,6 +19,7 @@ from pyspark.errors import PySparkException
 from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql.streaming.query import StreamingQuery
 
+from totalorder.common.wait_notice import while_long
 from totalorder.errors import BrokerUnavailable, Contradiction, Error, EventsLost, SettingsError, StateError
 from totalorder.jobs.spark.process_io import configure_logging, end_process, listen
 from totalorder.jobs.spark.session import StartStopped, is_hosted, is_local, prepare, quietly
@@ -60,7 +61,6 @@ from totalorder.sinks.session import QUICK, end_session, start_delta_session
 from totalorder.sinks.settings import LineageSettings
 from totalorder.sinks.tables import LineageTables, Stopped
 from totalorder.sinks.writer import LineageWriter, RowCounts
-from totalorder.wait_notice import while_long
 
 T = TypeVar("T")
 

@@ -21,8 +21,8 @@ from pathlib import Path
 from py4j.protocol import Py4JError
 from pyspark.errors import PySparkException
 
+from totalorder.common.text import few
 from totalorder.config import Settings
-from totalorder.control_keys import read_keys, read_signatures
 from totalorder.errors import BrokerUnavailable, Error, PreflightFailed, SettingsError, StateError
 from totalorder.jobs.spark.session import prepare, start_session, stop_session
 from totalorder.jobs.spark.worker_errors import explained
@@ -38,12 +38,12 @@ from totalorder.sequencer.wire.control import skips_in
 from totalorder.sequencer.wire.cuts import Cut
 from totalorder.sequencer.wire.damage import Damage, damage_in
 from totalorder.sequencer.wire.stamps import Source
+from totalorder.settings.control_keys import read_keys, read_signatures
 from totalorder.streaming.checkpoint.directory import QUERY, RECORD
 from totalorder.streaming.checkpoint.domain_record import CONTROL, FIRST_INCARNATION, FIXED, DomainRecord
 from totalorder.streaming.driver import claims, log_reader, preflight
 from totalorder.streaming.recovery import checkpoint_writer
 from totalorder.streaming.recovery.last_batch import AGAIN, LastBatch, LastBatchRepair, write
-from totalorder.text import few
 
 SETTLE_S = 5.0
 """How long the domain's topics must receive no writes before recovery treats them as complete."""

@@ -18,7 +18,6 @@ from pyspark.sql import SparkSession
 from pyspark.sql.streaming.query import StreamingQuery
 
 from totalorder.config import Settings
-from totalorder.control_keys import read_signatures
 from totalorder.errors import Error, StateError
 from totalorder.jobs.reading.reader import check_job_settings
 from totalorder.jobs.spark.session import is_hosted, is_local, prepare, quietly, start_session, stop_session
@@ -32,6 +31,7 @@ from totalorder.jobs.topics.topic_admin import TopicAdmin
 from totalorder.kafka.retry import BrokerMonitor, retry_until
 from totalorder.local.spark_versions import check_session
 from totalorder.sequencer.wire.signing import Signatures
+from totalorder.settings.control_keys import read_signatures
 from totalorder.streaming.checkpoint.directory import settle
 from totalorder.streaming.driver.batch_log import BatchLog
 from totalorder.streaming.driver.interim_sampler import InterimSampler

@@ -17,7 +17,7 @@ from kafka.errors import InvalidReplicationFactorError, TopicAlreadyExistsError
 from tiers import markers_of, share_of
 from waiting import wait_until
 
-from totalorder import wait_notice
+from totalorder.common import wait_notice
 from totalorder.kafka.kafka_python import clients as kafka_clients
 from totalorder.local.broker import LocalBroker
 from totalorder.sequencer.wire import invariants

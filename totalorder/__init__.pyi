@@ -42,8 +42,8 @@ from .relay import (
     RelayReader as RelayReader,
     RelayUnavailable as RelayUnavailable,
 )
+from .service.handling.state import State as State
 from .service.service import Service as Service
-from .service.state import State as State
 from .sites.core.position import FederationPosition as FederationPosition
 from .sites.events import SiteEvent as SiteEvent, SiteLost as SiteLost
 from .sites.federation import Federation as Federation

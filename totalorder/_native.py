@@ -16,8 +16,8 @@ MODULES = (
     "totalorder.kafka.block.records",
     "totalorder.kafka.decoding.kernel",
     "totalorder.sequencer.wire.loops.kernel",
-    "totalorder.service.digests",
-    "totalorder.service.open_rows",
+    "totalorder.service.handling.digests",
+    "totalorder.service.handling.open_rows",
     "totalorder.subscriber.live.ordering.run_kernel",
     "totalorder.subscriber.live.ordering.slice_kernel",
 )

@@ -23,13 +23,13 @@ from pydantic_settings import (
     SettingsConfigDict,
 )
 
-from totalorder.config_file import CLIENT_TABLES, leaves, read_tables, too_deep
+from totalorder.common.user_input import expand_home, expand_locations
 from totalorder.errors import SettingsError
 from totalorder.kafka.topic_names import is_topic_name
 from totalorder.sequencer.wire.limits import MAX_SHARDS, MAX_STAMPS_PARTITIONS
 from totalorder.sequencer.wire.names import DomainTopics
-from totalorder.starting_offsets import parse_starting_offsets
-from totalorder.user_input import expand_home, expand_locations
+from totalorder.settings.config_file import CLIENT_TABLES, leaves, read_tables, too_deep
+from totalorder.settings.starting_offsets import parse_starting_offsets
 
 ENV_PREFIX = "TOTALORDER_"
 DAY_MS = 86_400_000

@@ -2,7 +2,7 @@
 
 import signal
 
-from totalorder.interrupts import end_at_once
+from totalorder.common.interrupts import end_at_once
 
 
 def main() -> None:

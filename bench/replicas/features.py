@@ -21,8 +21,8 @@ from totalorder.bench.services.plan import Figures
 from totalorder.demo.cdc.postgres import Postgres
 from totalorder.errors import Error
 from totalorder.kafka.producing.inspector import TopicInspector
-from totalorder.service.comparison.commands import compare
-from totalorder.service.progress import progress_topic
+from totalorder.service.bookkeeping.progress import progress_topic
+from totalorder.service.commands.comparison import compare
 
 IDLE_TIMERS = """
 CREATE TABLE totalorder_{service}_timers (

@@ -21,8 +21,8 @@ from totalorder.bench.harness.topics import create_topics
 from totalorder.bench.services.plan import Figures, Measured, Row, ServicesPlan
 from totalorder.bench.services.stores import Stores, database_of
 from totalorder.bench.services.transfers import ACCOUNTS
+from totalorder.common.extras import missing_extra
 from totalorder.errors import Error
-from totalorder.extras import missing_extra
 from totalorder.local.broker import HOST, free_port
 
 DOMAIN, TOPICS = "bank", ("deposits", "transfers")

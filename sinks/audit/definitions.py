@@ -14,6 +14,7 @@ from functools import cache
 from importlib.resources import files
 from pathlib import Path
 
+from totalorder.common.user_input import read_text
 from totalorder.errors import SettingsError
 from totalorder.sinks.audit.query.sql_text import (
     MAX_SQL_BYTES,
@@ -25,7 +26,6 @@ from totalorder.sinks.audit.query.sql_text import (
     words_of,
 )
 from totalorder.sinks.schema import PROOFS_NAME, TABLES
-from totalorder.user_input import read_text
 
 _HEADER_LINE = re.compile(r"(\s*)(\w+)\s*:\s*(.*)")
 _TEXT_KEYS = ("title", "proves", "how", "limits")

@@ -8,8 +8,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Literal, NamedTuple
 
+from totalorder.common.text import did_you_mean, few
 from totalorder.config import Settings
-from totalorder.control_keys import read_signatures
 from totalorder.errors import EnvironmentProblem, Error, SettingsError
 from totalorder.jobs.storage.files import FileStore
 from totalorder.jobs.topics import own_topics, permissions
@@ -17,9 +17,9 @@ from totalorder.jobs.topics.topic_admin import TopicAdmin, creation_problems
 from totalorder.kafka.config import spark_options
 from totalorder.kafka.connection.broker import MIN_KAFKA, Connector
 from totalorder.kafka.connection.protocol import LIST_OFFSETS, METADATA
+from totalorder.settings.control_keys import read_signatures
 from totalorder.streaming.checkpoint.directory import read_checkpoint
 from totalorder.streaming.driver import log_reader, preflight
-from totalorder.text import did_you_mean, few
 
 Status = Literal["ok", "warning", "failed", "skipped"]
 OpenStore = Callable[[], contextlib.AbstractContextManager[FileStore]]

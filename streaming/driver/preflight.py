@@ -8,6 +8,7 @@ even though stamps already exist.
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass
 
+from totalorder.common.text import did_you_mean
 from totalorder.config import Settings
 from totalorder.errors import RUN_UPGRADE, StateError
 from totalorder.jobs.topics.facts import TopicFacts, refuse
@@ -25,7 +26,6 @@ from totalorder.sequencer.wire.stamps import Source
 from totalorder.streaming.checkpoint.directory import CheckpointFacts
 from totalorder.streaming.checkpoint.domain_record import ACCEPT_LOSS, FIXED, DomainRecord, EventTopic
 from totalorder.streaming.driver.claims import FirstClaim, is_anothers
-from totalorder.text import did_you_mean
 
 _RECOVER = "rebuild the checkpoint from Kafka by running `totalorder recover` with an empty directory"
 MIN_COMPACTION_LAG_MS = 3_600_000

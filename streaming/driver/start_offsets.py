@@ -6,15 +6,15 @@ from datetime import UTC, datetime
 
 import structlog
 
+from totalorder.common.text import few
 from totalorder.config import Settings
 from totalorder.jobs.topics.facts import TopicFacts, refuse
 from totalorder.kafka.connection.metadata import MetadataClient
 from totalorder.kafka.groups import GroupClient
 from totalorder.kafka.kafka_python.probe import KafkaProbe
 from totalorder.kafka.topic_ids import NamedPartition
-from totalorder.starting_offsets import EARLIEST, LATEST, parse_starting_offsets
+from totalorder.settings.starting_offsets import EARLIEST, LATEST, parse_starting_offsets
 from totalorder.streaming.checkpoint.domain_record import EventTopic
-from totalorder.text import few
 
 Offsets = Mapping[tuple[str, int], int]
 _NAMED = 10

@@ -17,7 +17,7 @@ from pyspark.sql.types import (
     StructType,
 )
 
-from totalorder.defects import defect_in
+from totalorder.common.defects import defect_in
 from totalorder.errors import Error, StateError
 from totalorder.jobs.spark.worker_errors import STOPPED, WorkerFailure
 from totalorder.jobs.topics.output_tail import Tail, require_agreement, require_reached

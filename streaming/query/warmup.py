@@ -9,10 +9,10 @@ from pyspark.sql.types import IntegerType
 from pyspark.sql.udf import _wrap_function
 
 from totalorder._native import REMEDY, is_compiled
+from totalorder.common.wait_notice import when_long
 from totalorder.jobs.spark.cores import count_cores
 from totalorder.kafka.decoding import kernel as decoder
 from totalorder.sequencer import kernel
-from totalorder.wait_notice import when_long
 
 COMPILING = "compiling the stamping kernel, once on this machine"
 STARTING = "Python workers are slow to start"

@@ -18,8 +18,8 @@ from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 
+from totalorder.common.text import did_you_mean
 from totalorder.config import Settings
-from totalorder.control_keys import read_signatures
 from totalorder.errors import Error, SettingsError, StateError
 from totalorder.jobs.storage.checkpoint_lock import CheckpointLock
 from totalorder.jobs.storage.files import FileStore
@@ -32,13 +32,13 @@ from totalorder.sequencer.wire.control import Rejection, decode_answer, encode_r
 from totalorder.sequencer.wire.damage import Damage, skip_of
 from totalorder.sequencer.wire.signing import RETIRE
 from totalorder.sequencer.wire.stamps import Source
+from totalorder.settings.control_keys import read_signatures
 from totalorder.streaming.checkpoint.directory import QUERY, RECORD, read_checkpoint
 from totalorder.streaming.driver import log_reader, preflight, truncation_guard
 from totalorder.streaming.recovery import damage_survey
 from totalorder.streaming.recovery.padding import obstacle, pad
 from totalorder.streaming.recovery.sampled_log import read_sampled
 from totalorder.streaming.source.sampling.policy import Mark
-from totalorder.text import did_you_mean
 
 _LOCK_S = 5.0
 _SILENCE_MS = 10_000

@@ -23,7 +23,6 @@ from typing import Any
 
 import numpy as np
 
-from totalorder.control_keys import read_signatures
 from totalorder.errors import BrokerUnavailable, LimitExceeded, StateError
 from totalorder.jobs.reading import task
 from totalorder.jobs.reading.chunk import Chunk, Ints
@@ -39,6 +38,7 @@ from totalorder.sequencer.wire.signing import RETIRE
 from totalorder.sequencer.wire.slices.records import Layout
 from totalorder.sequencer.wire.stamps import KafkaTopic, Source
 from totalorder.sequencer.wire.stamps_codec import WireRecord
+from totalorder.settings.control_keys import read_signatures
 from totalorder.streaming.checkpoint.domain_record import ACCEPT_LOSS, CONTROL, EventTopic, changed
 from totalorder.streaming.checkpoint.mailbox import SourceMailbox
 from totalorder.streaming.checkpoint.offset_log import (

@@ -10,6 +10,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 import numpy as np
 import structlog
 
+from totalorder.common.text import few
 from totalorder.errors import BrokerUnavailable, EventsLost, StateError
 from totalorder.kafka.connection.ends import Selection
 from totalorder.kafka.connection.metadata import MetadataClient, TopicGone
@@ -33,7 +34,6 @@ from totalorder.streaming.source.sampling.slice_writer import NEW_LOG, SliceWrit
 from totalorder.streaming.source.settings import SourceSettings
 from totalorder.streaming.source.slice_queue import PendingSlices, SliceQueue
 from totalorder.streaming.source.topic_discovery import TopicDiscovery
-from totalorder.text import few
 
 BEYOND_S = 10.0
 """How long a slice may end beyond its partition before the job stops. A new leader may briefly report a lower end."""

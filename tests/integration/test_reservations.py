@@ -23,7 +23,7 @@ import totalorder as to
 from totalorder.kafka.kafka_python import clients
 from totalorder.kafka.producing.state import StateWriter
 from totalorder.monitoring.jobs import LineageMetrics
-from totalorder.service.comparison.commands import compare
+from totalorder.service.commands.comparison import compare
 from totalorder.sinks.local_reader import read_small
 from totalorder.sinks.runner import Lineage
 from totalorder.sinks.settings import LineageSettings

@@ -8,10 +8,10 @@ from typer.testing import CliRunner, Result
 
 from totalorder.cli.app import build_app
 from totalorder.config import load_settings, make_settings
-from totalorder.control_keys import read_keys, read_signatures
 from totalorder.errors import SettingsError
 from totalorder.sequencer.wire.key_pairs import SecretKey
 from totalorder.sequencer.wire.signing import Signer, key_of
+from totalorder.settings.control_keys import read_keys, read_signatures
 from totalorder.streaming.source.settings import SourceSettings
 
 KEY, OTHER = "k3y" * 20, "0ther" * 12

@@ -4,7 +4,7 @@ import signal
 
 import pytest
 
-from totalorder.interrupts import interrupts_kept
+from totalorder.common.interrupts import interrupts_kept
 
 
 def test_an_interrupt_waits_until_it_is_obeyed() -> None:

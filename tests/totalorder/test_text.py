@@ -2,7 +2,7 @@
 
 import pytest
 
-from totalorder.text import did_you_mean, few
+from totalorder.common.text import did_you_mean, few
 
 
 @pytest.mark.parametrize(

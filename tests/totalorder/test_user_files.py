@@ -5,14 +5,14 @@ import json
 
 import pytest
 
-from totalorder.config_file import read_tables
-from totalorder.control_keys import read_keys
 from totalorder.edge import keys as edge_keys
 from totalorder.edge.faults import read_faults
 from totalorder.errors import Error
 from totalorder.kafka.properties import read_properties
 from totalorder.relay.server.upstream import UpstreamFeed
 from totalorder.relay.tokens import TokenVerifier, generate_keys, sign_token
+from totalorder.settings.config_file import read_tables
+from totalorder.settings.control_keys import read_keys
 from totalorder.sinks.audit.definitions import read_audit
 
 SAVED = [

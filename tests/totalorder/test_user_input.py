@@ -3,8 +3,8 @@
 import pytest
 
 from totalorder.config import load_settings
-from totalorder.control_keys import keys_in, read_keys, write_new_pair
 from totalorder.errors import SettingsError
+from totalorder.settings.control_keys import keys_in, read_keys, write_new_pair
 from totalorder.sinks.settings import load_lineage_settings
 
 SEQUENCER = 'topics = ["orders"]\ncheckpoint_dir = "cp"\n'

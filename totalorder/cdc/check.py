@@ -10,12 +10,12 @@ from totalorder.cdc.assembly.records import PLACEHOLDER, topic_of
 from totalorder.cdc.assembly.spill import Spill
 from totalorder.cdc.errors import UnsupportedRecord
 from totalorder.cdc.topics import topic_problems
+from totalorder.common.text import few
 from totalorder.errors import Error, SettingsError
 from totalorder.kafka.properties import parse_properties
 from totalorder.kafka.scan import records_of
 from totalorder.kafka.transport import Partition, Record, Transport
 from totalorder.subscriber.event import Event
-from totalorder.text import few
 
 POSTGRES = "io.debezium.connector.postgresql.PostgresConnector"
 _JSON = "org.apache.kafka.connect.json.JsonConverter"

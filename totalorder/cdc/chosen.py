@@ -4,8 +4,8 @@ from collections.abc import Mapping
 
 from totalorder.cdc.assembly.choice import Choice, matches
 from totalorder.cdc.errors import RESYNC
+from totalorder.common.text import few
 from totalorder.errors import SettingsError
-from totalorder.text import few
 
 _KINDS = ("chosen/", "excluded/")
 _MAX_NAMED = 10

@@ -26,10 +26,10 @@ import typer
 from totalorder.cli.help import use_grouped_help
 from totalorder.cli.options import option
 from totalorder.cli.shared import add_shared_options
-from totalorder.defects import defect_in
+from totalorder.common.defects import defect_in
+from totalorder.common.extras import problem_of
+from totalorder.common.interrupts import INTERRUPTED, end_at_once
 from totalorder.errors import Defect, Error, SettingsError
-from totalorder.extras import problem_of
-from totalorder.interrupts import INTERRUPTED, end_at_once
 
 COMMANDS = (
     "admin.dev",

@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
 import typer
 
 from totalorder.cli.options import on_hangup, option
+from totalorder.common.extras import require
 from totalorder.errors import Error, SettingsError
-from totalorder.extras import require
 
 if TYPE_CHECKING:
     from totalorder.bench.harness.outcome import Outcome

@@ -7,8 +7,8 @@ from typing import Annotated
 import typer
 
 from totalorder.cli.options import Json, option
+from totalorder.common.extras import require
 from totalorder.errors import SettingsError
-from totalorder.extras import require
 
 _EVENTS = 10_000
 _MINUTES = 0.5

@@ -17,9 +17,9 @@ from totalorder.cli.options import (
     option,
     printable,
 )
+from totalorder.common.extras import require
+from totalorder.common.text import LOG_TIME
 from totalorder.errors import SettingsError, StateError
-from totalorder.extras import require
-from totalorder.text import LOG_TIME
 
 Directory = Annotated[Path, option("--dir DIR", "The member's own directory, for its journal.")]
 

@@ -6,8 +6,8 @@ from collections.abc import Iterable, Iterator
 from io import BufferedIOBase
 from itertools import chain
 
+from totalorder.common.user_input import with_line_feeds
 from totalorder.errors import Error
-from totalorder.user_input import with_line_feeds
 
 _CHUNK_BYTES = 1 << 16
 _UNMARKED_UTF16 = re.compile(rb"(?:[ -~\t\r]\0){2,}+|(?:\0[ -~\t\r]){2,}+\0?")

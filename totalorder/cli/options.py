@@ -17,9 +17,9 @@ from typing import Annotated, Any
 
 import typer
 
+from totalorder.common.user_input import expand_locations
+from totalorder.common.wait_notice import when_long
 from totalorder.errors import SettingsError
-from totalorder.user_input import expand_locations
-from totalorder.wait_notice import when_long
 
 DEFAULT_BOOTSTRAP_SERVERS = "localhost:9092"
 DEFAULT_DOMAIN = "totalorder"

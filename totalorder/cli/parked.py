@@ -19,8 +19,8 @@ from totalorder.cli.options import (
     option,
     shown,
 )
+from totalorder.common.text import did_you_mean
 from totalorder.errors import Error, SettingsError, WireError
-from totalorder.text import did_you_mean
 
 if TYPE_CHECKING:
     from totalorder.kafka.factory import Client

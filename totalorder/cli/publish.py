@@ -21,9 +21,9 @@ from totalorder.cli.options import (
     kafka_settings,
     option,
 )
+from totalorder.common.text import did_you_mean
+from totalorder.common.user_input import user_path
 from totalorder.errors import Error, SettingsError
-from totalorder.text import did_you_mean
-from totalorder.user_input import user_path
 
 if TYPE_CHECKING:
     from totalorder.kafka.kafka_python.clients import Producer

@@ -26,8 +26,8 @@ from totalorder.cli.options import (
     option,
 )
 from totalorder.cli.subscribe import ENDS, Bookmarks, KafkaTopics, Live, MaxEvents, print_events, printing_warnings
+from totalorder.common.user_input import read_text
 from totalorder.errors import SettingsError
-from totalorder.user_input import read_text
 
 if TYPE_CHECKING:
     from totalorder.kafka.factory import Client

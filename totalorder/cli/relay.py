@@ -23,8 +23,8 @@ from totalorder.cli.options import (
     option,
     printable,
 )
+from totalorder.common.extras import require
 from totalorder.errors import SettingsError
-from totalorder.extras import require
 
 if TYPE_CHECKING:
     from totalorder.relay.server.feed import Feed
@@ -123,6 +123,7 @@ def run(
     if context.invoked_subcommand is not None:
         return
 
+    from totalorder.common.user_input import parse_address
     from totalorder.monitoring.nodes import RelayMetrics
     from totalorder.monitoring.server import serving
     from totalorder.relay.mesh.settings import MeshSettings
@@ -130,7 +131,6 @@ def run(
     from totalorder.relay.server.process import run_relay
     from totalorder.relay.server.relay import Relay
     from totalorder.relay.server.settings import DEFAULT_PORT, RelaySettings
-    from totalorder.user_input import parse_address
 
     if not upstream and (where is not None or upstream_token_file or upstream_ca):
         raise SettingsError(

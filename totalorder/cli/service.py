@@ -23,8 +23,8 @@ from totalorder.cli.options import (
 )
 
 if TYPE_CHECKING:
-    from totalorder.service.comparison.channel import Report
-    from totalorder.service.comparison.commands import Comparison
+    from totalorder.service.commands.channel import Report
+    from totalorder.service.commands.comparison import Comparison
     from totalorder.service.comparison.hashes import Difference
 
 _COMPARE_HELP = """Check that all replicas have the same rows, and list the keys that differ.
@@ -101,7 +101,7 @@ def compare(
     where = source_of(federation, domain, bootstrap_servers, kafka_settings(kafka))
     chosen = replicas.replace(",", " ").split()
 
-    from totalorder.service.comparison import commands
+    from totalorder.service.commands import comparison as commands
 
     with notice_if_slow(f"Waiting for the replicas of {name} …"):
         comparison = commands.compare(name, topic, timeout_s=timeout_s, replicas=chosen, home=home, **where)
@@ -132,7 +132,7 @@ def check_backup(
     """Checks a restored database, and prints how to start a replica on it."""
     where = source_of(federation, domain, bootstrap_servers, kafka_settings(kafka))
 
-    from totalorder.service.comparison import backups
+    from totalorder.service.commands import backups
 
     source = backups.check_backup(name, topic, database, replica, **where)
     if as_json:
@@ -159,7 +159,7 @@ def switch(
     """Switches the rules, and prints which replicas have confirmed that."""
     where = source_of(federation, domain, bootstrap_servers, kafka_settings(kafka))
 
-    from totalorder.service.comparison import commands
+    from totalorder.service.commands import comparison as commands
 
     with notice_if_slow(f"Waiting for the replicas of {name} …"):
         reports = commands.switch(name, topic, rules, force=force, timeout_s=timeout_s, home=home, **where)
@@ -186,7 +186,7 @@ def resume_outputs(
     as_json: Json = False,
 ) -> None:
     """Sets the progress of the outputs, and prints the earlier one."""
-    from totalorder.service import progress
+    from totalorder.service.bookkeeping import progress
 
     earlier = progress.resume(name, after, domain, bootstrap_servers, kafka_settings(kafka))
     if as_json:
@@ -207,7 +207,7 @@ def fail(
     """Publishes a verdict, and prints whether the replicas have continued."""
     where = source_of(federation, domain, bootstrap_servers, kafka_settings(kafka))
 
-    from totalorder.service.history import commands
+    from totalorder.service.commands import history as commands
 
     with notice_if_slow(f"Waiting for the replicas of {name} …"):
         failure, held = commands.fail(name, timeout_s=timeout_s, home=home, **where)
@@ -233,7 +233,7 @@ def trust(
     """Reverses a dispute."""
     where = source_of(federation, domain, bootstrap_servers, kafka_settings(kafka))
 
-    from totalorder.service.history import commands
+    from totalorder.service.commands import history as commands
 
     with notice_if_slow(f"Waiting for {replica} …"):
         serves = commands.trust(name, replica, timeout_s=timeout_s, home=home, **where)
@@ -248,7 +248,7 @@ def kept(
 ) -> None:
     """Prints a line for each kept event."""
     from totalorder.cli.subscribe import bytes_field
-    from totalorder.service.history import commands
+    from totalorder.service.commands import history as commands
 
     for row in commands.kept_events(name, database):
         key, value = row.pop("record_key"), row.pop("record_value")
@@ -272,7 +272,7 @@ def _releasing(kind: str) -> Callable[..., None]:
     ) -> None:
         where = source_of(federation, domain, bootstrap_servers, kafka_settings(kafka))
 
-        from totalorder.service.history import commands
+        from totalorder.service.commands import history as commands
 
         commands.release_kept(name, kind, ids, home=home, **where)
         print(f"Published a {kind} for each id. An id that is not kept has no effect.")

@@ -15,8 +15,8 @@ from typing import Annotated, Any
 import typer
 
 from totalorder.cli.options import option
+from totalorder.common.user_input import user_path
 from totalorder.errors import SettingsError
-from totalorder.user_input import user_path
 
 _VARIABLE, _FILE_VARIABLE = "TOTALORDER_KAFKA", "TOTALORDER_KAFKA_CONFIG"
 _SERVERS = "bootstrap_servers"

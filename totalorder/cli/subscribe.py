@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal, cast
 
 import typer
 
-from totalorder import wait_notice
 from totalorder.cli.federation import Federation, Home, MaxWait, describe, place_of, source_of, with_site
 from totalorder.cli.options import (
     DEFAULT_BOOTSTRAP_SERVERS,
@@ -35,8 +34,9 @@ from totalorder.cli.options import (
     option,
     printable,
 )
+from totalorder.common import wait_notice
+from totalorder.common.text import few
 from totalorder.errors import Defect, Error, SettingsError
-from totalorder.text import few
 
 if TYPE_CHECKING:
     from totalorder.kafka.factory import Client
@@ -158,7 +158,7 @@ def run(
     start = "now" if new else start
     settings = kafka_settings(kafka)
 
-    from totalorder.control_keys import read_keys
+    from totalorder.settings.control_keys import read_keys
     from totalorder.subscriber import Subscriber
 
     control_key = read_keys(control_key_file)[0] if control_key_file else None

@@ -13,7 +13,7 @@ from zoneinfo import ZoneInfo
 import numpy as np
 import numpy.typing as npt
 
-from totalorder.extras import missing_extra
+from totalorder.common.extras import missing_extra
 
 Ints = npt.NDArray[np.int64]
 

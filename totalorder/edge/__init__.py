@@ -9,6 +9,6 @@ them for a few rounds and deliver them sorted by place. An event that arrives af
 The public names load on first use, so importing this package does not need the extra `edge`.
 """
 
-from totalorder.extras import lazy_names
+from totalorder.common.extras import lazy_names
 
 __getattr__, __dir__, __all__ = lazy_names(__name__, __file__, "edge")

@@ -7,10 +7,10 @@ from pathlib import Path
 
 import msgspec
 
+from totalorder.common.user_input import parse_address, read_text
 from totalorder.edge.core.messages import Address
 from totalorder.edge.settings import check_range
 from totalorder.errors import SettingsError
-from totalorder.user_input import parse_address, read_text
 
 
 @dataclass(frozen=True, kw_only=True)

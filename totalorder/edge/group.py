@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator, Iterable
 from pathlib import Path
 from typing import Any, Literal, Self
 
+from totalorder.common.user_input import format_address, parse_address, user_path
 from totalorder.edge.core.events import MAX_VALUE_BYTES, EdgeEvent, Missed, Place, StoredEvent, Vector
 from totalorder.edge.core.member import Member, MemberSettings
 from totalorder.edge.core.messages import ROUND_S
@@ -14,7 +15,6 @@ from totalorder.edge.faults import Faults
 from totalorder.edge.node import Node, UplinkRunner
 from totalorder.edge.settings import NodeSettings, check_member, check_name, check_range
 from totalorder.errors import EventsLost, LimitExceeded, SettingsError
-from totalorder.user_input import format_address, parse_address, user_path
 
 _REPLAY_BATCH = 256
 

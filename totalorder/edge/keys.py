@@ -5,8 +5,8 @@ import os
 import re
 import secrets
 
+from totalorder.common.user_input import read_text, text_of
 from totalorder.errors import SettingsError
-from totalorder.user_input import read_text, text_of
 
 _KEY = re.compile(r"edge1-([0-9a-f]{64})")
 _MAX_FILE_BYTES = 4096

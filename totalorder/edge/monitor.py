@@ -6,12 +6,12 @@ from collections import deque
 from collections.abc import Mapping
 from typing import Any
 
+from totalorder.common.user_input import format_address
 from totalorder.edge.core.member import Member
 from totalorder.edge.datagrams import DatagramCodec
 from totalorder.edge.directory import STATUS_VERSION
 from totalorder.edge.network import Network
 from totalorder.edge.settings import NodeSettings
-from totalorder.user_input import format_address
 
 LOG = logging.getLogger("totalorder.edge")
 

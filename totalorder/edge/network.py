@@ -9,11 +9,11 @@ from collections.abc import Sequence
 from random import Random
 from typing import Any
 
+from totalorder.common.user_input import format_address
 from totalorder.edge.core.messages import Address, is_link_local
 from totalorder.edge.datagrams import MAX_DATAGRAM_BYTES
 from totalorder.edge.faults import Faults
 from totalorder.errors import EnvironmentProblem
-from totalorder.user_input import format_address
 
 _LOG = logging.getLogger("totalorder.edge")
 _RECEIVE_BUFFER_BYTES = 2 << 20

@@ -17,6 +17,7 @@ from queue import Empty, SimpleQueue
 from random import Random
 from typing import Any, Protocol, TypeVar
 
+from totalorder.common.user_input import format_address
 from totalorder.edge import directory
 from totalorder.edge.core.events import EdgeEvent, Missed, Place, StoredEvent
 from totalorder.edge.core.member import Member
@@ -29,7 +30,6 @@ from totalorder.edge.monitor import LOG, Monitor
 from totalorder.edge.network import Network
 from totalorder.edge.settings import NodeSettings
 from totalorder.errors import Defect, Error, SettingsError, StateError, SubscriptionEnded
-from totalorder.user_input import format_address
 
 _Result = TypeVar("_Result")
 

@@ -14,12 +14,12 @@ from concurrent.futures import CancelledError
 
 import msgspec
 
+from totalorder.common.user_input import with_line_feeds
 from totalorder.edge.core.events import MAX_VALUE_BYTES, EdgeEvent, Missed, Place
 from totalorder.edge.core.messages import ROUND_S
 from totalorder.edge.group import EdgeGroup
 from totalorder.edge.monitor import LOG
 from totalorder.errors import LimitExceeded, PayloadError, SettingsError
-from totalorder.user_input import with_line_feeds
 
 _MAX_LINE_BYTES = 7 * MAX_VALUE_BYTES  # JSON may need six bytes for one.
 _BATCH_LINES = 256

@@ -4,9 +4,9 @@ from collections.abc import Iterable, Iterator
 from contextlib import AbstractContextManager
 from typing import Any, Protocol
 
-from totalorder.control_keys import read_keys
 from totalorder.errors import Error
 from totalorder.export.settings import ExportSettings
+from totalorder.settings.control_keys import read_keys
 from totalorder.subscriber import Event, Lost, Subscriber
 
 BATCH_EVENTS = 2_000

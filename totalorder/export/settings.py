@@ -8,8 +8,8 @@ from pydantic import Field, field_validator
 from pydantic_settings import BaseSettings, NoDecode, SettingsConfigDict
 
 from totalorder.config import ENV_PREFIX, load
-from totalorder.config_file import leaves
 from totalorder.errors import SettingsError
+from totalorder.settings.config_file import leaves
 
 if TYPE_CHECKING:
     from totalorder.sites.federation import Federation

@@ -14,12 +14,12 @@ from typing import Any, Literal, Protocol
 
 from kafka import KafkaAdminClient, KafkaConsumer, KafkaProducer
 
+from totalorder.common.user_input import expand_locations
 from totalorder.errors import SettingsError
 from totalorder.kafka.auth import logins, msk, stores
 from totalorder.kafka.auth.jaas import user_and_password
 from totalorder.kafka.auth.java import java_settings
 from totalorder.kafka.live import BACKOFF
-from totalorder.user_input import expand_locations
 
 Role = Literal["consumer", "producer", "admin"]
 

@@ -7,9 +7,9 @@ from typing import NamedTuple
 
 import javaproperties
 
+from totalorder.common.user_input import expand_locations, read_text
 from totalorder.errors import SettingsError
 from totalorder.kafka.config import DECIDED, plain_names
-from totalorder.user_input import expand_locations, read_text
 
 _LINE_END = re.compile(r"\r\n?|\n")
 _NAME = re.compile(r"[a-z][\w-]*(?:\.[\w-]+)+|acks|retries")

@@ -8,9 +8,10 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import NamedTuple, Self
 
+from totalorder.common.extras import missing_extra
+from totalorder.common.user_input import user_path
 from totalorder.config import load_settings
 from totalorder.errors import BrokerUnavailable, Error, SettingsError
-from totalorder.extras import missing_extra
 from totalorder.kafka.kafka_python.clients import admin, kafka_errors
 from totalorder.kafka.kafka_python.topic_creation import NewTopic, create
 from totalorder.kafka.topic_names import check_topic_name
@@ -18,7 +19,6 @@ from totalorder.local.broker import HOST, LocalBroker, free_port
 from totalorder.local.jars import jar_paths
 from totalorder.local.processes import Processes
 from totalorder.local.sites import HEARTBEAT_FLAG, SiteEntry, check_names, write_federation
-from totalorder.user_input import user_path
 
 _READY = {"sequence": "sequencer ready", "lineage": "lineage ready", "relay": "Serving ", "export": "exporting to"}
 """The text that each command logs when it is ready."""

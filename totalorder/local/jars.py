@@ -26,10 +26,10 @@ from pathlib import Path
 from typing import Any, Self
 from xml.sax.saxutils import quoteattr
 
+from totalorder.common.extras import missing_extra
+from totalorder.common.user_input import expand_home, user_path
 from totalorder.errors import EnvironmentProblem
-from totalorder.extras import missing_extra
 from totalorder.local.java import find_java
-from totalorder.user_input import expand_home, user_path
 
 _SPARK_SETS = ("spark", "spark-4.0", "spark-4.1", "spark-4.3")
 JAR_SETS = (*_SPARK_SETS, "broker", "fastfs", "connect", "debezium-3.4", "debezium-3.7")

@@ -9,6 +9,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from typing import Literal
 
+from totalorder.common.text import few
 from totalorder.monitoring.federation_lag import FederationIdStatus, federation_statuses
 from totalorder.monitoring.observation import (
     Backlog,
@@ -22,7 +23,6 @@ from totalorder.monitoring.observation import (
 from totalorder.monitoring.replicas import ConditionState, ReplicaStatus, replica_statuses, state_of
 from totalorder.sequencer.wire.condition import ServiceState
 from totalorder.sequencer.wire.slices.records import LATE_FOR_MS
-from totalorder.text import few
 
 VERSION = 1
 """The version of the JSON form of `DomainStatus`. Later releases may add keys without changing it."""

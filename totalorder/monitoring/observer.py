@@ -14,6 +14,7 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
+from totalorder.common.text import did_you_mean
 from totalorder.errors import BrokerUnavailable, SettingsError, WireError
 from totalorder.kafka.kafka_python.probe import KafkaProbe, Offsets, TopicInfo, by_partition
 from totalorder.kafka.topic_ids import NamedPartition
@@ -43,7 +44,6 @@ from totalorder.sequencer.wire.position import AcknowledgedProgress
 from totalorder.sequencer.wire.slices.records import Layout, decode_record
 from totalorder.sequencer.wire.stamps import KafkaTopic
 from totalorder.sequencer.wire.stamps_codec import decode_part
-from totalorder.text import did_you_mean
 
 CONFIRM_S = 3.0
 """How long a suspected problem gets to show progress before it is reported."""

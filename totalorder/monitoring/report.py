@@ -3,6 +3,7 @@
 from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime
 
+from totalorder.common.text import few, padded, utc_text
 from totalorder.monitoring.assessment import (
     CatchUp,
     DeliveryStatus,
@@ -17,7 +18,6 @@ from totalorder.monitoring.assessment import (
 from totalorder.monitoring.federation_lag import FederationIdStatus
 from totalorder.monitoring.observation import ParkedEvents
 from totalorder.monitoring.replicas import ReplicaStatus
-from totalorder.text import few, padded, utc_text
 
 MAX_ROWS = 20
 _MAX_TOPICS_CHARS = 40

@@ -12,6 +12,6 @@ and `mesh` join relays into trees, and `live` delivers events before their stamp
 The public names load on first use, because they need the extra `relay`.
 """
 
-from totalorder.extras import lazy_names
+from totalorder.common.extras import lazy_names
 
 __getattr__, __dir__, __all__ = lazy_names(__name__, __file__, "relay")

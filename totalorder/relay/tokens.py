@@ -16,9 +16,9 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 from jwt.algorithms import ECAlgorithm
 
+from totalorder.common.user_input import read_text
 from totalorder.errors import SettingsError
 from totalorder.relay.core.errors import Refusal
-from totalorder.user_input import read_text
 
 MAX_TOKEN_BYTES = 8_000
 

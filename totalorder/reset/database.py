@@ -4,12 +4,12 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
+from totalorder.common.user_input import user_path
 from totalorder.errors import EnvironmentProblem, SettingsError
 from totalorder.kafka.producing.state import State
 from totalorder.subscriber.positions.kafka import KafkaPositions
 from totalorder.subscriber.positions.sqlite import SqlitePositions
 from totalorder.subscriber.positions.store import Holder, PositionStore
-from totalorder.user_input import user_path
 
 _FORMS = "Give a SQLite file, or a SQLAlchemy URL such as postgresql+psycopg://USER@HOST/DATABASE"
 

@@ -4,6 +4,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from totalorder.common.text import did_you_mean
 from totalorder.errors import Contradiction, Error, EventsLost, SequencerUnavailable, SettingsError, StateError
 from totalorder.reset.logs import START_THE_JOB, DomainLogs
 from totalorder.sequencer.wire.control import Ended, Grant, Link
@@ -17,7 +18,6 @@ from totalorder.subscriber.positions.marks import Marks
 from totalorder.subscriber.positions.store import Holder, PositionStore, split_note
 from totalorder.subscriber.reading.topic_filter import TopicFilter
 from totalorder.subscriber.witness import Witness
-from totalorder.text import did_you_mean
 
 _START_NOW = 'Start the service once with start="now" (--start now)'
 _CHECK_DATABASE = "Check that --database names the service's database and schema"

@@ -13,10 +13,13 @@ from sqlalchemy.exc import CompileError, SAWarning
 from sqlalchemy.orm import Session
 
 from totalorder.kafka.topic_names import check_topic_name
-from totalorder.service.handlers import Handler
-from totalorder.service.open_rows import Effect
-from totalorder.service.outbox import Output, outputs_in, records_of
-from totalorder.service.own_tables import OwnTables
+from totalorder.service.bookkeeping.outbox import Output, outputs_in, records_of
+from totalorder.service.bookkeeping.own_tables import OwnTables
+from totalorder.service.bookkeeping.timers import check_timer_name, name_and_key
+from totalorder.service.handling.handlers import Handler
+from totalorder.service.handling.open_rows import Effect
+from totalorder.service.handling.run import Run
+from totalorder.service.handling.state import EPOCH
 from totalorder.service.rows.catalog import Constraints
 from totalorder.service.rows.defaults import CONSTANT_SQL
 from totalorder.service.rows.models import Model, Models
@@ -24,11 +27,8 @@ from totalorder.service.rows.plans import Plans
 from totalorder.service.rows.queries import dialect_for_handlers
 from totalorder.service.rows.violations import could_commit, is_violation, refused
 from totalorder.service.rows.workspace import Workspace
-from totalorder.service.run import Run
 from totalorder.service.sessions.connection import EventConnection
 from totalorder.service.sessions.state import SessionState
-from totalorder.service.state import EPOCH
-from totalorder.service.timers import check_timer_name, name_and_key
 from totalorder.subscriber.event import Event
 
 T = TypeVar("T")

@@ -29,16 +29,16 @@ from totalorder.errors import (
 from totalorder.kafka.topic_names import check_topic_name
 from totalorder.monitoring.subscribers import SubscriberCollector
 from totalorder.service.background import PREPARE_S, SHUTDOWN_S, Background, run_logged
+from totalorder.service.batches.program import Program
 from totalorder.service.blocking import Blocking
-from totalorder.service.handlers import Handler, source_version
+from totalorder.service.bookkeeping.kept import FAILED
+from totalorder.service.bookkeeping.requests import Request, digest_of, outcome_of, value_digest_of
+from totalorder.service.bookkeeping.timers import check_timer_name
+from totalorder.service.handling.handlers import Handler, source_version
+from totalorder.service.handling.state import State
 from totalorder.service.history.records import Topics
-from totalorder.service.kept import FAILED
-from totalorder.service.program import Program
-from totalorder.service.requests import Request, digest_of, outcome_of, value_digest_of
 from totalorder.service.rows.tables import Stored
 from totalorder.service.settings import Settings
-from totalorder.service.state import State
-from totalorder.service.timers import check_timer_name
 from totalorder.service.values import ValueChanged, to_json
 from totalorder.service.worker.callers import Caller
 from totalorder.service.worker.database import Database

@@ -11,10 +11,10 @@ from totalorder.kafka.config import server_list
 from totalorder.kafka.topic_names import check_topic_name
 from totalorder.monitoring.subscribers import SubscriberCollector
 from totalorder.sequencer.wire.names import FEDERATION_PREFIX, DomainTopics
+from totalorder.service.bookkeeping.own_topic import MAX_RULES
+from totalorder.service.bookkeeping.progress import progress_topic
+from totalorder.service.bookkeeping.requests import MAX_KEEP_S
 from totalorder.service.history.records import Topics
-from totalorder.service.own_topic import MAX_RULES
-from totalorder.service.progress import progress_topic
-from totalorder.service.requests import MAX_KEEP_S
 from totalorder.sites.federation import Federation, Site
 from totalorder.subscriber import Subscriber
 from totalorder.subscriber.handlers.batching.attempts import MAX_EVENTS

@@ -7,6 +7,7 @@ import logging
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
+from totalorder.common.text import few
 from totalorder.errors import BrokerUnavailable, Error, SettingsError, StateError
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sites.core import seals
@@ -19,7 +20,6 @@ from totalorder.sites.health import SiteStatus, site_statuses
 from totalorder.sites.session.client import KafkaSiteClient
 from totalorder.sites.session.threads import KafkaLinks
 from totalorder.sites.survey import Survey, sealed_from_both_sides
-from totalorder.text import few
 
 _LOG = logging.getLogger("totalorder.sites")
 REJOIN_DELAY_MS = 15_000

@@ -5,9 +5,9 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from typing import Literal, NamedTuple
 
+from totalorder.common.text import utc_text
 from totalorder.sinks.audit.verdicts import Verdict
 from totalorder.sites.core.membership import NEVER, Absence
-from totalorder.text import utc_text
 
 LINEAGE_LAG_MS = 60_000
 """How far the tables of a reachable site may end before the last delivery without being listed."""

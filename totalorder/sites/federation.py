@@ -7,13 +7,13 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Self
 
-from totalorder.config_file import read_tables
+from totalorder.common.user_input import expand_locations
 from totalorder.errors import SettingsError
 from totalorder.kafka.config import check_settings, server_list
 from totalorder.sequencer.wire.names import DomainTopics
+from totalorder.settings.config_file import read_tables
 from totalorder.sites.core.position import MAX_RANK, MAX_SITES, NAME
 from totalorder.subscriber.validation import checked_topics
-from totalorder.user_input import expand_locations
 
 _SITE_KEYS = ("rank", "domain", "bootstrap_servers", "kafka", "lineage")
 

@@ -15,6 +15,7 @@ import pyarrow as pa
 from pyspark.sql.datasource import DataSource, DataSourceReader, DataSourceStreamReader, InputPartition
 from pyspark.sql.types import StructType
 
+from totalorder.common.text import few
 from totalorder.errors import EventsLost, SettingsError, StateError
 from totalorder.spark.bounds import Bounds, check_reached
 from totalorder.spark.options import SourceOptions
@@ -22,7 +23,6 @@ from totalorder.spark.tables import comment_clause, own_options
 from totalorder.spark.task import read_range, schema_of
 from totalorder.subscriber.position import Position, witnessed
 from totalorder.subscriber.witness import Witness
-from totalorder.text import few
 
 if TYPE_CHECKING or importlib.util.find_spec("pyspark.sql.streaming.datasource"):  # from Spark 4.2
     from pyspark.sql.streaming.datasource import ReadAllAvailable, ReadLimit, ReadMaxRows, SupportsTriggerAvailableNow

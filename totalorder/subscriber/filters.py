@@ -15,8 +15,8 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import cached_property
 from typing import Any, NamedTuple, Self
 
+from totalorder.common.extras import missing_extra
 from totalorder.errors import SettingsError
-from totalorder.extras import missing_extra
 
 MAX_BYTES = 1_024
 MAX_TERMS = 32

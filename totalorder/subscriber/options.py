@@ -6,12 +6,12 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import MISSING, dataclass, fields, replace
 from typing import Any
 
-from totalorder.control_keys import keys_in
 from totalorder.errors import SettingsError
 from totalorder.kafka.factory import CLIENTS, Client
 from totalorder.kafka.transport import Transport
 from totalorder.sequencer.wire.names import live_nonce
 from totalorder.sequencer.wire.signing import Signer
+from totalorder.settings.control_keys import keys_in
 from totalorder.subscriber.clients import Clients, KafkaClients
 from totalorder.subscriber.event import Event
 from totalorder.subscriber.in_memory import memory_clients

@@ -14,11 +14,11 @@ from sqlalchemy import Connection, event as engine_events, select
 from sqlalchemy.exc import SQLAlchemyError
 
 from totalorder.errors import HandlerFailed, SettingsError
-from totalorder.service import own_topic
 from totalorder.service.background import Background
-from totalorder.service.requests import HEADER, MAX_KEEP_S, Request, request_in
+from totalorder.service.bookkeeping import own_topic
+from totalorder.service.bookkeeping.requests import HEADER, MAX_KEEP_S, Request, request_in
+from totalorder.service.handling.state import State
 from totalorder.service.service import Registration, Service
-from totalorder.service.state import State
 from totalorder.subscriber.event import Event, describe_error
 from totalorder.testing.clock import shiftable, shifted
 from totalorder.testing.databases import reversing_results

@@ -24,6 +24,7 @@ from typing import TypeVar
 import numpy as np
 import structlog
 
+from totalorder.common.text import few
 from totalorder.errors import BrokerUnavailable, Error, SettingsError
 from totalorder.kafka.connection.broker import BrokerConnection, receive_all
 from totalorder.kafka.connection.metadata import MetadataClient, refresh_interval_s
@@ -62,7 +63,6 @@ from totalorder.streaming.source.sampling.policy import (
 )
 from totalorder.streaming.source.sampling.route import Route
 from totalorder.streaming.source.sampling.settings import SamplerSettings
-from totalorder.text import few
 
 T = TypeVar("T")
 

@@ -11,7 +11,7 @@ from totalorder.config import load_settings, make_settings
 from totalorder.errors import PreflightFailed, SettingsError
 from totalorder.jobs.topics.facts import TopicFacts
 from totalorder.kafka.kafka_python import clients
-from totalorder.starting_offsets import parse_starting_offsets
+from totalorder.settings.starting_offsets import parse_starting_offsets
 from totalorder.streaming.driver.start_offsets import first_topics, of_groups
 
 FACTS = TopicFacts(topic_id="id", earliest={0: 3, 1: 3, 2: 0}, latest={0: 9, 1: 9, 2: 9}, configs={})

@@ -10,7 +10,7 @@ import pytest
 from structlog.testing import capture_logs
 from waiting import wait_until
 
-from totalorder import wait_notice
+from totalorder.common import wait_notice
 from totalorder.sequencer import kernel
 from totalorder.streaming.query import warmup
 

@@ -8,7 +8,7 @@ import sqlalchemy as sa
 
 import totalorder as to
 from services.databases import sql
-from totalorder.service import kept
+from totalorder.service.bookkeeping import kept
 from totalorder.testing import MemoryDomain
 
 

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 from waiting import wait_until
 
-from totalorder import wait_notice
 from totalorder.cli.app import main
+from totalorder.common import wait_notice
 
 Run = Callable[..., tuple[str, str]]
 WAITS = "waiting for the sequencer of domain shop on b:1 … (Ctrl-C to stop)\n"

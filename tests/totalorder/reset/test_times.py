@@ -10,13 +10,13 @@ from unittest.mock import MagicMock
 import pytest
 from rich.console import Console
 
-from totalorder import starting_offsets
 from totalorder.cdc import resync
 from totalorder.cli import app, options
 from totalorder.cli.jobs import audit, rows, trace_output
 from totalorder.monitoring.report import status_lines
 from totalorder.reset.plan import Plan
 from totalorder.reset.procedure import Result
+from totalorder.settings import starting_offsets
 from totalorder.sinks.trace.timeline import Coverage
 from totalorder.subscriber import Position
 

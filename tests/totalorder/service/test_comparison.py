@@ -16,10 +16,11 @@ from services.running import Account, model_with
 from waiting import BOUND_S, wait_until
 
 from totalorder.cli.app import main
-from totalorder.service import own_topic
-from totalorder.service.comparison import channel as channel_module, replica as replica_module
-from totalorder.service.comparison.channel import open_channel
+from totalorder.service.bookkeeping import own_topic
+from totalorder.service.commands import channel as channel_module
+from totalorder.service.commands.channel import open_channel
 from totalorder.service.comparison.hashes import Selection
+from totalorder.service.worker import comparer as replica_module
 
 
 @pytest.fixture

@@ -16,7 +16,7 @@ from services.databases import on, sql
 from services.running import model_with, service_of
 
 import totalorder as to
-from totalorder.service import digests
+from totalorder.service.handling import digests
 from totalorder.testing import MemoryDomain
 
 SUM = "SELECT value FROM totalorder_ledger_counters WHERE name = 'digest'"

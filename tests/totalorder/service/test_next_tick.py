@@ -3,7 +3,7 @@
 from types import SimpleNamespace
 
 from totalorder.kafka.transport import Record
-from totalorder.service import own_topic
+from totalorder.service.bookkeeping import own_topic
 from totalorder.service.worker.next_tick import NextTick
 
 TOPIC = "shop.services"

@@ -13,7 +13,7 @@ from services.running import Account, held_s, is_held, running, service_of
 from waiting import wait_until
 
 import totalorder as to
-from totalorder.service import outbox
+from totalorder.service.bookkeeping import outbox
 from totalorder.service.worker import outputs
 from totalorder.subscriber.in_memory import SERVICE_CLIENTS
 from totalorder.testing import MemoryDomain

@@ -11,7 +11,7 @@ from services.running import Account, deposit, is_held, model_with, running, ser
 from waiting import wait_until
 
 import totalorder as to
-from totalorder.service import own_topic, timers
+from totalorder.service.bookkeeping import own_topic, timers
 from totalorder.testing import make_event, make_state
 
 OWN, MESSAGES = "ledger.own", "shop.services"

@@ -22,7 +22,7 @@ from services.running import Account, deposit, is_held, model_with, running, ser
 from waiting import wait_until
 
 import totalorder as to
-from totalorder.service.requests import digest_of
+from totalorder.service.bookkeeping.requests import digest_of
 from totalorder.testing import make_state
 
 OWN = "ledger.own"

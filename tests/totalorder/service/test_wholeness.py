@@ -8,8 +8,8 @@ import sqlalchemy as sa
 from services.databases import ALL, on, sql
 
 from totalorder.errors import StateError
-from totalorder.service.comparison import backups
-from totalorder.service.own_tables import OwnTables
+from totalorder.service.bookkeeping.own_tables import OwnTables
+from totalorder.service.commands import backups
 from totalorder.service.rows.catalog import create_tables
 
 PREFIX = "totalorder_ledger"

@@ -9,8 +9,8 @@ from totalorder.cdc.assembly.progress import ANY_TIME
 from totalorder.cdc.assembly.records import CONNECTOR, REWRITES, Boundary, other_connector, record_id, skip_hint
 from totalorder.cdc.assembly.snapshot import Snapshot
 from totalorder.cdc.errors import NEW_SNAPSHOT, RESYNC, IncompleteTransaction, UnsupportedRecord
+from totalorder.common.text import few
 from totalorder.subscriber.event import Event
-from totalorder.text import few
 
 _NAMED = 10
 

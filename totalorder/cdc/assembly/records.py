@@ -6,8 +6,8 @@ from collections.abc import Callable, Mapping
 from typing import Any, Literal
 
 from totalorder.cdc.errors import RESYNC, UnsupportedRecord
+from totalorder.common.extras import missing_extra
 from totalorder.errors import PayloadError
-from totalorder.extras import missing_extra
 from totalorder.subscriber.event import Event, describe_error
 
 try:

@@ -19,13 +19,13 @@ from totalorder.cdc.replica.tables import Table
 from totalorder.cdc.replica.target import Target
 from totalorder.cdc.replica.writer import Writer
 from totalorder.cdc.transactions import Transactions
+from totalorder.common.text import few
+from totalorder.common.wait_notice import when_long
 from totalorder.errors import SettingsError
 from totalorder.monitoring.families import Families
 from totalorder.monitoring.server import Health
 from totalorder.monitoring.subscribers import SubscriberCollector
 from totalorder.subscriber.positions.sqlalchemy import SqlAlchemyPositions
-from totalorder.text import few
-from totalorder.wait_notice import when_long
 
 _LOG = logging.getLogger("totalorder.cdc")
 _MAX_TRANSACTIONS = 2_000

@@ -13,8 +13,8 @@ from totalorder.cdc.replica.keys import Seen
 from totalorder.cdc.replica.tables import Table, ancestors, qualified, with_partitions
 from totalorder.cdc.replica.target import Target, message_of
 from totalorder.cdc.replica.writer import CannotApply, Writer
+from totalorder.common.text import few
 from totalorder.errors import SettingsError, StoreUnavailable
-from totalorder.text import few
 
 _OWN_TABLES = ("*.totalorder_*",)
 _MAX_NAMED = 10

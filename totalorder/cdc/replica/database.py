@@ -11,9 +11,9 @@ from totalorder.cdc.replica.postgres import PostgresTarget
 from totalorder.cdc.replica.sqlite import SqliteTarget
 from totalorder.cdc.replica.tables import Dependencies, Table, qualified
 from totalorder.cdc.replica.target import Target, message_of
+from totalorder.common.text import few
+from totalorder.common.user_input import user_path
 from totalorder.errors import SettingsError, StoreUnavailable
-from totalorder.text import few
-from totalorder.user_input import user_path
 
 _URL = "Write postgresql://USER@HOST:PORT/DATABASE"
 _OWN_TABLES = "totalorder_"

@@ -9,7 +9,7 @@ from totalorder.cdc.replica import exactness
 from totalorder.cdc.replica.tables import Column, Table, with_partitions
 from totalorder.cdc.source.catalog import OPERATIONS, REWRITE_TRIGGER, Catalog, SourceTable
 from totalorder.cdc.source.selection import Selection
-from totalorder.text import few
+from totalorder.common.text import few
 
 _MAX_NAMED = 10
 _SQLITE_DIGITS = 15

@@ -5,8 +5,8 @@ from dataclasses import dataclass
 
 from totalorder.cdc.assembly.choice import matches
 from totalorder.cdc.replica.tables import Table, with_partitions
+from totalorder.common.text import did_you_mean
 from totalorder.errors import SettingsError
-from totalorder.text import did_you_mean
 
 _OWN = "totalorder_"
 

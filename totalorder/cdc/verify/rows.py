@@ -14,9 +14,9 @@ from totalorder.cdc.verify.pairs import Pair
 from totalorder.cdc.verify.progress import ReplicaProgress
 from totalorder.cdc.verify.readers import Key, Reader, Rows, SqliteReader, Unreadable
 from totalorder.cdc.verify.values import normalizer
-from totalorder.cdc.verify.verdicts import State, Verdict, judge
+from totalorder.cdc.verify.verdicts import KeyRows, Verdict, judge
+from totalorder.common.text import few
 from totalorder.errors import EnvironmentProblem
-from totalorder.text import few
 
 _SOURCE, _REPLICA = 1, -1
 _SCRATCH = """
@@ -163,13 +163,13 @@ class Comparison:
                     sample = (key, side, content, int(version or 0), checksums, self._label(values))
                     execute("INSERT INTO samples VALUES (?, ?, ?, ?, ?, ?)", sample)
 
-    def _observed(self, key: str) -> tuple[State, State, str]:
+    def _observed(self, key: str) -> tuple[KeyRows, KeyRows, str]:
         """Returns a key's state in the source and in the replica, and a description of their difference."""
-        states, sums = dict.fromkeys(self._sides, State()), {}
+        states, sums = dict.fromkeys(self._sides, KeyRows()), {}
         name = self._label(json.loads(key)) if self._pair.key_length else "a row"
         for _, side, content, version, checksums, label in self._scratch.execute(_SAMPLES, (key,)):
             old, sums[side], name = states[side], checksums.split(), label
-            states[side] = State(old.copies + 1, old.content + int.from_bytes(content), old.version + version)
+            states[side] = KeyRows(old.copies + 1, old.content + int.from_bytes(content), old.version + version)
         match states[_SOURCE].copies, states[_REPLICA].copies:
             case 1, 1:
                 columns = zip(self._pair.columns, *sums.values(), strict=True)

@@ -16,7 +16,7 @@ class Verdict(Enum):
     UNKNOWN = 2
 
 
-class State(NamedTuple):
+class KeyRows(NamedTuple):
     """The rows that have one key on one side. Without a primary key, the whole row is the key.
 
     Attributes:
@@ -29,7 +29,7 @@ class State(NamedTuple):
     version: int = 0
 
 
-def judge(replica: State, *, reached: int, had_at: int | None, unchanged_since: int | None) -> Verdict:
+def judge(replica: KeyRows, *, reached: int, had_at: int | None, unchanged_since: int | None) -> Verdict:
     """Judges one key in one round. All positions are LSNs of the source.
 
     Args:

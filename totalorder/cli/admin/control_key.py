@@ -31,8 +31,8 @@ def run(
     ] = None,
 ) -> None:
     """Derives the key from the domain's control key, which is the first in the file, or creates a key pair."""
-    from totalorder.control_keys import read_signatures, write_new_pair
     from totalorder.sequencer.wire.names import DomainTopics, valid_id
+    from totalorder.settings.control_keys import read_signatures, write_new_pair
 
     if not valid_id(id):
         raise SettingsError(f"Invalid subscriber id: {id!r}")

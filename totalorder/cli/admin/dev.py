@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from totalorder.cli.options import DEFAULT_DOMAIN, Domain, on_hangup, option
+from totalorder.common.extras import require
 from totalorder.errors import EnvironmentProblem, SettingsError
-from totalorder.extras import require
 
 if TYPE_CHECKING:
     from totalorder.local.domain import LocalDomain

@@ -21,8 +21,8 @@ from totalorder.cli.options import (
     kafka_settings,
     notice_if_slow,
 )
+from totalorder.common.text import did_you_mean
 from totalorder.errors import Error, SequencerUnavailable, SettingsError, WireError
-from totalorder.text import did_you_mean
 
 if TYPE_CHECKING:
     from totalorder.kafka.transport import Transport
@@ -53,10 +53,10 @@ def run(
     """Checks that the job runs, writes a request to the control topic, and waits for the response."""
     settings = kafka_settings(kafka)
 
-    from totalorder.control_keys import read_signatures
     from totalorder.kafka.builtin.transport import BuiltinTransport
     from totalorder.sequencer.wire.names import DomainTopics
     from totalorder.sequencer.wire.signing import RETIRE
+    from totalorder.settings.control_keys import read_signatures
 
     names = DomainTopics(domain=domain)
     if topic in names.own():

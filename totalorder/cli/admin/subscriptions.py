@@ -28,8 +28,8 @@ from totalorder.cli.options import (
     option,
     place_of,
 )
+from totalorder.common.text import did_you_mean, few, utc_text
 from totalorder.errors import Error, Rejected, SequencerUnavailable, SettingsError
-from totalorder.text import did_you_mean, few, utc_text
 
 if TYPE_CHECKING:
     from totalorder.cli.admin.federation_ids import Action
@@ -108,12 +108,12 @@ def reset(
     if position_servers is not None and position_topic is None:
         raise SettingsError("--position-servers needs --position-topic", remedy="Give the topic of the KafkaPositions")
 
-    from totalorder.control_keys import read_keys
     from totalorder.kafka.builtin.transport import BuiltinTransport
     from totalorder.reset import procedure
     from totalorder.reset.database import open_store, open_topic
     from totalorder.reset.plan import Location
     from totalorder.sequencer.wire.names import DomainTopics
+    from totalorder.settings.control_keys import read_keys
     from totalorder.subscriber.options import Options
     from totalorder.subscriber.validation import check_name
 
@@ -224,10 +224,10 @@ def end(
     """Unsubscribes in the id's name, and waits for the response."""
     settings = kafka_settings(kafka)
 
-    from totalorder.control_keys import read_signatures
     from totalorder.kafka.builtin.transport import BuiltinTransport
     from totalorder.sequencer.wire.control import Ended
     from totalorder.sequencer.wire.names import DomainTopics
+    from totalorder.settings.control_keys import read_signatures
 
     names, signatures = DomainTopics(domain=domain), read_signatures(control_key_file, domain)
     with closing(BuiltinTransport(bootstrap_servers, settings)) as transport:

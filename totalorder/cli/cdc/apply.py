@@ -27,8 +27,8 @@ from totalorder.cli.options import (
     option,
     stopping_on_signals,
 )
+from totalorder.common.extras import require
 from totalorder.errors import SettingsError
-from totalorder.extras import require
 
 HELP = """Keep a replica of a connector's tables in PostgreSQL or SQLite.
 
@@ -101,8 +101,8 @@ def run(
     require("cdc")
     from totalorder.cdc.replica.applier import Applier
     from totalorder.cdc.resync import parse_time
-    from totalorder.control_keys import read_keys
     from totalorder.monitoring.server import serving
+    from totalorder.settings.control_keys import read_keys
 
     applier = Applier(
         to,

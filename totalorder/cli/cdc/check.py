@@ -17,9 +17,9 @@ from totalorder.cli.options import (
     kafka_settings,
     option,
 )
+from totalorder.common.extras import require
+from totalorder.common.user_input import read_text, text_of
 from totalorder.errors import SettingsError
-from totalorder.extras import require
-from totalorder.user_input import read_text, text_of
 
 HELP = """Check a source's tables, a connector's settings and topics, and a replica's tables, before anything runs.
 

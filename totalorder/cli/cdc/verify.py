@@ -7,8 +7,8 @@ import typer
 
 from totalorder.cli.cdc.options import ExcludedColumns, ExcludedTables
 from totalorder.cli.options import escape_controls, option
+from totalorder.common.extras import require
 from totalorder.errors import Error
-from totalorder.extras import require
 
 HELP = """Compare a replica with its source, and name the rows that differ.
 

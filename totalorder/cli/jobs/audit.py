@@ -22,9 +22,9 @@ from totalorder.cli.jobs.tables import (
     located,
 )
 from totalorder.cli.options import Json, escape_controls, json_line, notice_if_slow, option, pairs
+from totalorder.common.text import few
+from totalorder.common.user_input import user_path
 from totalorder.errors import SettingsError
-from totalorder.text import few
-from totalorder.user_input import user_path
 
 if TYPE_CHECKING:
     from totalorder.sinks.audit.definitions import Audit

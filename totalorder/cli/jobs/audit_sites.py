@@ -5,12 +5,12 @@ from contextlib import contextmanager
 
 from totalorder.cli.jobs.tables import lazy_session
 from totalorder.cli.options import notice_if_slow
+from totalorder.common.user_input import expand_home
 from totalorder.errors import SettingsError
 from totalorder.sequencer.wire.names import valid_id
 from totalorder.sinks.audit.query.root import check_root
 from totalorder.sites.audit import FederationAuditor, open_tables, read_kafka
 from totalorder.sites.federation import Federation, Site
-from totalorder.user_input import expand_home
 
 _SET_LINEAGE = "Set each site's lineage in the federation file to the root that `totalorder lineage` writes to there"
 

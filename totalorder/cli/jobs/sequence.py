@@ -9,7 +9,7 @@ import typer
 from totalorder.cli.federation import Clocks, SiteName, following_clocks
 from totalorder.cli.jobs.options import SEQUENCER, SERVICE, ConfigFile, command_of, given_flags, shared_options
 from totalorder.cli.options import option
-from totalorder.interrupts import interrupts_kept
+from totalorder.common.interrupts import interrupts_kept
 
 _HELP = """Run the sequencer job until Ctrl-C. It is safe to stop or kill it at any time.
 

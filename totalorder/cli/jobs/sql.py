@@ -26,8 +26,8 @@ from totalorder.cli.jobs.tables import (
     opened,
 )
 from totalorder.cli.options import Json, notice_if_slow, option
+from totalorder.common.user_input import expand_home
 from totalorder.errors import SettingsError
-from totalorder.user_input import expand_home
 
 if TYPE_CHECKING:
     from totalorder.sinks.audit.query.engine import Row
@@ -109,8 +109,8 @@ def run(
 
 def _text_of(query: str | None, file: Path | None) -> str:
     """Returns the SQL from the argument, the file or standard input."""
+    from totalorder.common.user_input import read_text, text_of
     from totalorder.sinks.audit.query.sql_text import MAX_SQL_BYTES, plain_sql
-    from totalorder.user_input import read_text, text_of
 
     if query is not None and file is not None:
         raise SettingsError("A query and --file cannot be combined", remedy="Give only one of them")

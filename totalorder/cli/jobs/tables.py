@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from totalorder.cli.options import notice_if_slow, option, spark_settings
-from totalorder.defects import defect_in
+from totalorder.common.defects import defect_in
+from totalorder.common.extras import missing_extra, problem_of
+from totalorder.common.user_input import expand_home
 from totalorder.errors import Error, SettingsError
-from totalorder.extras import missing_extra, problem_of
 from totalorder.local.java import SHORT_RUN
-from totalorder.user_input import expand_home
 
 if TYPE_CHECKING:
     from pyspark.sql import SparkSession

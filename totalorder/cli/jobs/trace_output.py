@@ -8,9 +8,9 @@ from typing import Any
 
 from totalorder.cli.options import shown
 from totalorder.cli.subscribe import bytes_field
+from totalorder.common.text import utc_text
 from totalorder.sequencer.wire.receipts import REJECTED
 from totalorder.sinks.trace.timeline import Coverage, Delivery, EventTrace, SubscriberTrace, Trace
-from totalorder.text import utc_text
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _TIME_WIDTH, _DELAY_WIDTH = 24, 10

@@ -11,7 +11,7 @@ import typer
 
 from totalorder.cli.jobs.options import ConfigFile, command_of, given_flags, shared_options
 from totalorder.cli.options import Json, option
-from totalorder.user_input import expand_home
+from totalorder.common.user_input import expand_home
 
 if TYPE_CHECKING:
     from totalorder.upgrade.procedure import Report

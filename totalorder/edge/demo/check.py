@@ -4,8 +4,8 @@ from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from itertools import pairwise
 
+from totalorder.common.text import few
 from totalorder.edge.demo.history import Entry
-from totalorder.text import few
 
 ORDER = "One order: events that are not late are sorted by place"
 COMPLETE = "Nothing missing: every event arrived"

@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 from enum import Enum, StrEnum, auto
 from typing import NamedTuple
 
-from totalorder.backoff import backoff_s
+from totalorder.common.backoff import backoff_s
 from totalorder.edge.core.events import Missed, Place, StoredEvent, Vector
 
 MAX_BATCH_EVENTS = 1000
@@ -80,7 +80,7 @@ class Commit:
 Action = Connect | Fence | ReadCheckpoint | Commit
 
 
-class State(StrEnum):
+class GatewayState(StrEnum):
     """The values are shown by `totalorder edge status`."""
 
     DISCONNECTED = "disconnected"
@@ -112,7 +112,7 @@ class Gateway:
     """
 
     def __init__(self) -> None:
-        self.state = State.DISCONNECTED
+        self.state = GatewayState.DISCONNECTED
         self.reachable = False
         self.checkpoint = Checkpoint()
         self._stored: Mapping[int, int] = {}
@@ -121,14 +121,14 @@ class Gateway:
 
     def next_action(self, now: float, *, elected: bool, backlog: Backlog) -> Action | None:
         """Returns the next action, or None if there is nothing to do yet. `now` is in seconds."""
-        if self.state is State.DISCONNECTED:
+        if self.state is GatewayState.DISCONNECTED:
             return Connect() if now >= self._not_before else None
         if not elected:
             # A producer can fence only once, so a former gateway needs new connections to stand by.
-            return None if self.state is State.STANDBY else Connect()
-        if self.state is State.STANDBY:
+            return None if self.state is GatewayState.STANDBY else Connect()
+        if self.state is GatewayState.STANDBY:
             return Fence()
-        if self.state is State.TAKING_OVER:
+        if self.state is GatewayState.TAKING_OVER:
             return ReadCheckpoint()
         if now < self._not_before:
             return None
@@ -136,18 +136,18 @@ class Gateway:
 
     def connected(self) -> None:
         """Reports that Connect succeeded."""
-        self.state, self.reachable = State.STANDBY, True
+        self.state, self.reachable = GatewayState.STANDBY, True
 
     def fenced(self) -> None:
         """Reports that Fence succeeded."""
-        self.state = State.TAKING_OVER
+        self.state = GatewayState.TAKING_OVER
 
     def checkpoint_read(self, stored: Checkpoint | None, uplinked: Mapping[int, int] | None = None) -> None:
         """Reports the checkpoint, or None if the topic is new.
 
         A new topic starts after `uplinked`, the events that the group has already written to an earlier topic.
         """
-        self.state = State.ACTIVE
+        self.state = GatewayState.ACTIVE
         self.checkpoint = stored or Checkpoint(dict(uplinked or {}))
         self._stored = stored.vector if stored else {}
 
@@ -165,7 +165,7 @@ class Gateway:
         `jitter` is a random number between 0 and 1. On a slow link, two gateways could keep fencing each other before
         either commits. So the wait is random, and doubles each time that the gateway is fenced without a commit.
         """
-        self.state, self.reachable = State.DISCONNECTED, failure is Failure.FENCED
+        self.state, self.reachable = GatewayState.DISCONNECTED, failure is Failure.FENCED
         wait_s = _RETRY_S[failure] * (0.5 + jitter)
         if failure is Failure.FENCED:
             self._fenced_since_commit += 1

@@ -12,7 +12,16 @@ from typing import TYPE_CHECKING, TypeVar
 
 from totalorder.edge.node import GatewayPort
 from totalorder.edge.uplink import formats
-from totalorder.edge.uplink.gateway import Action, Commit, Connect, Failure, Fence, Gateway, ReadCheckpoint, State
+from totalorder.edge.uplink.gateway import (
+    Action,
+    Commit,
+    Connect,
+    Failure,
+    Fence,
+    Gateway,
+    GatewayState,
+    ReadCheckpoint,
+)
 from totalorder.errors import BrokerUnavailable, Error, Fenced, SettingsError
 
 if TYPE_CHECKING:
@@ -179,7 +188,7 @@ class _Candidate:
         if str(error) != self._error:
             _LOG.log(level, "Uplink interrupted, will retry: %s", error)
         self._error = str(error)
-        self._error_ends_on_connect = failure is not Failure.REFUSED or self._gateway.state is State.DISCONNECTED
+        self._error_ends_on_connect = failure is not Failure.REFUSED or self._gateway.state is GatewayState.DISCONNECTED
         self._gateway.failed(time.monotonic(), failure, random.random())
 
     def _count(self, commit: Commit) -> None:

@@ -4,6 +4,7 @@ import time
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import suppress
 
+from totalorder.common.text import few
 from totalorder.errors import BrokerUnavailable, Error, SettingsError, StateError, TopicChanged
 from totalorder.jobs.reading.ranges import Range, ReadPlan
 from totalorder.kafka.block import RecordBlock
@@ -14,7 +15,6 @@ from totalorder.kafka.losses import OTHER_REPLICA, corruption_remedy
 from totalorder.kafka.throttling import THROTTLING
 from totalorder.kafka.transport import Partition
 from totalorder.sequencer.wire.stamps import Source
-from totalorder.text import few
 
 QUIET_S = 0.5
 """How long no records may arrive before the reader checks whether a topic was deleted."""

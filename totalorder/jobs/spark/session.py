@@ -19,9 +19,9 @@ from pyspark.errors import PySparkException, PySparkRuntimeError
 from pyspark.java_gateway import launch_gateway
 from pyspark.sql import SparkSession
 
+from totalorder.common.interrupts import interrupts_kept, own_interrupt
 from totalorder.config import Settings
 from totalorder.errors import EnvironmentProblem, Error
-from totalorder.interrupts import interrupts_kept, own_interrupt
 from totalorder.jobs.spark import environment, host, submitted, supplied
 from totalorder.jobs.spark.log_forwarding import relayed, without_dismissals
 from totalorder.jobs.spark.scratch import Scratch

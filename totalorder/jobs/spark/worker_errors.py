@@ -13,7 +13,7 @@ from py4j.protocol import Py4JError, Py4JNetworkError
 from pyspark.errors import PySparkException
 
 from totalorder import errors
-from totalorder.defects import defect_in
+from totalorder.common.defects import defect_in
 from totalorder.errors import BrokerUnavailable, Defect, Error, EventsLost, StateError, TopicChanged
 from totalorder.kafka.auth.history import REFUSED_REMEDY, is_transient_refusal
 from totalorder.kafka.auth.java import java_failure

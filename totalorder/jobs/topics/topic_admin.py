@@ -6,6 +6,8 @@ from typing import Any
 
 import structlog
 
+from totalorder.common.text import few
+from totalorder.common.wait_notice import when_long
 from totalorder.config import Settings
 from totalorder.errors import BrokerUnavailable
 from totalorder.jobs.topics import own_topics, permissions
@@ -17,8 +19,6 @@ from totalorder.kafka.errors import is_unknown_topic, raise_for_code
 from totalorder.kafka.kafka_python import admin as requests, clients as kafka_clients, topic_creation
 from totalorder.kafka.kafka_python.topic_creation import BAD_CONFIG, BAD_REPLICAS, FORBIDDEN, Creation, NewTopic
 from totalorder.kafka.service_topics import admission_problem
-from totalorder.text import few
-from totalorder.wait_notice import when_long
 
 _UNKNOWN_TOPIC = 3
 _ATTEMPTS = 5

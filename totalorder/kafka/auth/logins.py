@@ -6,9 +6,9 @@ from dataclasses import dataclass, field
 from typing import Any
 from urllib.parse import urlsplit
 
+from totalorder.common.user_input import expand_locations
 from totalorder.errors import SettingsError
 from totalorder.kafka.auth.jaas import module_and_options, unshaded
-from totalorder.user_input import expand_locations
 
 OAUTHBEARER, MSK_IAM = "OAUTHBEARER", "AWS_MSK_IAM"
 CALLBACK = "sasl.oauthbearer.token.callback"

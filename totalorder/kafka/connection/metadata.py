@@ -12,7 +12,7 @@ import numpy as np
 import numpy.typing as npt
 from kafka.errors import RequestTimedOutError, RetriableError, TopicAuthorizationFailedError, for_code
 
-from totalorder.backoff import backoff_s
+from totalorder.common.backoff import backoff_s
 from totalorder.errors import BrokerUnavailable, Error, SettingsError
 from totalorder.kafka.config import plain_names
 from totalorder.kafka.connection.broker import WAIT_S, BrokerConnection, Connector, receive_all

@@ -4,7 +4,7 @@ import math
 from collections.abc import Mapping
 from concurrent.futures import Future
 
-from totalorder.backoff import backoff_s
+from totalorder.common.backoff import backoff_s
 from totalorder.errors import BrokerUnavailable, SettingsError
 from totalorder.kafka.connection.broker import BrokerConnection, Connector
 from totalorder.kafka.connection.protocol import EPOCH_END, FETCH, Address, Api, EpochQuery, epochs_request

@@ -8,10 +8,10 @@ from typing import Any
 
 import aiohttp
 
+from totalorder.common.text import padded
 from totalorder.errors import Error, SettingsError
 from totalorder.relay.client.stream import GATEWAY_ERRORS, endpoint, explain_response, printable
 from totalorder.relay.core.errors import AccessDenied, RelayUnavailable
-from totalorder.text import padded
 
 _TIMEOUT_S = 10
 _SUMMARY = {"status", "lag_s", "idle_s", "position", "clients", "replays", "history_bytes", "history_limit_bytes"}

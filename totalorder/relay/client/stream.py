@@ -14,7 +14,7 @@ from urllib.parse import urlsplit
 
 import aiohttp
 
-from totalorder.backoff import backoff_s
+from totalorder.common.backoff import backoff_s
 from totalorder.errors import Contradiction, Error, EventsLost, HistoryLost, SettingsError, WireError
 from totalorder.relay.core.errors import AccessDenied, RelayUnavailable
 from totalorder.relay.core.frames import (

@@ -14,6 +14,7 @@ from collections.abc import Callable, Coroutine
 from dataclasses import dataclass, field
 from typing import Any
 
+from totalorder.common.user_input import format_address
 from totalorder.errors import Error, SettingsError, WireError
 from totalorder.relay.mesh import wire
 from totalorder.relay.mesh.settings import split_address
@@ -22,7 +23,6 @@ from totalorder.relay.overlay.messages import Message
 from totalorder.relay.overlay.node import OverlayNode
 from totalorder.relay.server.sessions import send_progress
 from totalorder.relay.server.settings import is_loopback
-from totalorder.user_input import format_address
 
 WINDOW_BYTES = 64 * 1024
 """A link that has this much queued takes no more spans."""

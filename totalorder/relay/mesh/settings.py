@@ -7,10 +7,10 @@ from pathlib import Path
 
 import msgspec
 
+from totalorder.common.user_input import format_address, parse_address
 from totalorder.errors import SettingsError
 from totalorder.relay.overlay.messages import Address
 from totalorder.relay.server.settings import is_loopback
-from totalorder.user_input import format_address, parse_address
 
 DEFAULT_PEER_PORT = 8471
 

@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from totalorder.common.user_input import format_address
 from totalorder.errors import Error
 from totalorder.relay.core.rings import Outcome
 from totalorder.relay.core.sources import SpanStore
@@ -21,7 +22,6 @@ from totalorder.relay.server.feed import Feed
 from totalorder.relay.server.root import RootReader
 from totalorder.subscriber.position import add_witness, stamped_witness
 from totalorder.subscriber.witness import Witness
-from totalorder.user_input import format_address
 
 _LOG = logging.getLogger("totalorder.relay.mesh")
 _LEVELS = {

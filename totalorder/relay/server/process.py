@@ -9,8 +9,8 @@ from collections.abc import Awaitable, Callable
 
 import uvloop
 
+from totalorder.common.text import LOG_TIME
 from totalorder.relay.server.relay import MAX_IDLE_CONNECTIONS, Relay
-from totalorder.text import LOG_TIME
 
 _LOG = logging.getLogger("totalorder.relay")
 _OTHER_FILES = 1_024

@@ -9,6 +9,7 @@ from contextlib import aclosing
 from datetime import datetime
 from pathlib import Path
 
+from totalorder.common.user_input import read_text
 from totalorder.errors import HistoryLost, SettingsError
 from totalorder.relay.client.stream import Connector, Update, WrongOrder, endpoint, follow
 from totalorder.relay.core.errors import AccessDenied, DomainRecreated
@@ -20,7 +21,6 @@ from totalorder.subscriber.filters import Filter
 from totalorder.subscriber.live_position import AnyPosition, confirmed_of, witness_of
 from totalorder.subscriber.position import witnessed
 from totalorder.subscriber.witness import Witnesses
-from totalorder.user_input import read_text
 
 _LOG = logging.getLogger("totalorder.relay")
 _IDLE_S = 0.5

@@ -20,16 +20,23 @@ from typing import Any
 import numpy as np
 
 from totalorder.errors import EventRejected
-from totalorder.service import kept
 from totalorder.service.batches.calls import MAX_S, Calls, EventFailed, Facts, Outcome
 from totalorder.service.batches.lookahead import Lookahead
 from totalorder.service.batches.payloads import Payloads
+from totalorder.service.batches.program import Program
 from totalorder.service.batches.waits import NeedsRelease
-from totalorder.service.digests import of_rejection
-from totalorder.service.handlers import Handler
-from totalorder.service.own_tables import DIGEST, LAST_EVENT, masked_key
-from totalorder.service.program import Program
-from totalorder.service.requests import RELEASE_HEADER, Request, RequestLog, digest_of, outcome_of, request_in
+from totalorder.service.bookkeeping import kept
+from totalorder.service.bookkeeping.own_tables import DIGEST, LAST_EVENT, masked_key
+from totalorder.service.bookkeeping.requests import (
+    RELEASE_HEADER,
+    Request,
+    RequestLog,
+    digest_of,
+    outcome_of,
+    request_in,
+)
+from totalorder.service.handling.digests import of_rejection
+from totalorder.service.handling.handlers import Handler
 from totalorder.service.rows.plain import calling_handlers, construct_plain
 from totalorder.service.rows.tables import Stored
 from totalorder.service.rows.violations import refused

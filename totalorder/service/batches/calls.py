@@ -14,24 +14,24 @@ from sqlalchemy.exc import DBAPIError
 
 from totalorder.errors import EventRejected
 from totalorder.service.batches.payloads import Payloads
-from totalorder.service.digests import mix, of_changes, of_result, of_value
-from totalorder.service.handlers import LAZY_RESULTS, Handler, encode_result, rejection_of
+from totalorder.service.batches.program import Program
+from totalorder.service.bookkeeping.outbox import Outbox
+from totalorder.service.bookkeeping.own_tables import RULES, Counters
+from totalorder.service.bookkeeping.timers import TimerLog
+from totalorder.service.handling.digests import mix, of_changes, of_result, of_value
+from totalorder.service.handling.handlers import LAZY_RESULTS, Handler, encode_result, rejection_of
+from totalorder.service.handling.open_rows import Effect
+from totalorder.service.handling.run import Interrupt, Run
+from totalorder.service.handling.state import State
 from totalorder.service.history.records import Topics
 from totalorder.service.history.sums import Keys
-from totalorder.service.open_rows import Effect
-from totalorder.service.outbox import Outbox
-from totalorder.service.own_tables import RULES, Counters
-from totalorder.service.program import Program
 from totalorder.service.rows.columns import WrongType
 from totalorder.service.rows.loaded import Change
 from totalorder.service.rows.plain import construct_plain
 from totalorder.service.rows.violations import could_commit, is_violation, refused
 from totalorder.service.rows.workspace import Workspace
-from totalorder.service.run import Interrupt, Run
 from totalorder.service.sessions.connection import EventConnection
 from totalorder.service.sessions.state import SessionState
-from totalorder.service.state import State
-from totalorder.service.timers import TimerLog
 from totalorder.subscriber.batch import EventBatch
 from totalorder.subscriber.event import Event
 

@@ -7,19 +7,20 @@ from typing import Any
 
 from totalorder.errors import EventRejected
 from totalorder.kafka.headers import decode_headers
-from totalorder.service import digests, kept, own_topic
 from totalorder.service.batches.batch import Batch, digest_of_rejection
 from totalorder.service.batches.calls import MAX_S, EventFailed, Facts, Outcome
-from totalorder.service.handlers import Handler
-from totalorder.service.history import start
+from totalorder.service.batches.program import Program
+from totalorder.service.bookkeeping import kept, own_topic
+from totalorder.service.bookkeeping.own_tables import AFTER_TICK, LAST_TIMER, RULES
+from totalorder.service.bookkeeping.own_topic import Message
+from totalorder.service.bookkeeping.timers import MAX_PER_TICK, name_and_key
+from totalorder.service.handling import digests
+from totalorder.service.handling.handlers import Handler
 from totalorder.service.history.event_keys import hash_of
 from totalorder.service.history.records import Topics
-from totalorder.service.own_tables import AFTER_TICK, LAST_TIMER, RULES
-from totalorder.service.own_topic import Message
-from totalorder.service.program import Program
 from totalorder.service.rows.tables import Stored
 from totalorder.service.rows.workspace import Workspace
-from totalorder.service.timers import MAX_PER_TICK, name_and_key
+from totalorder.service.worker import start
 from totalorder.subscriber.batch import EventBatch
 from totalorder.subscriber.event import Event
 

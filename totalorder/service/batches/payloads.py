@@ -7,11 +7,11 @@ from typing import Any
 from pydantic_core import from_json
 
 from totalorder.errors import EventRejected, StateError
-from totalorder.service import kept, own_topic
-from totalorder.service.handlers import Handler
+from totalorder.service.batches.program import Program
+from totalorder.service.bookkeeping import kept, own_topic
+from totalorder.service.bookkeeping.own_topic import Message
+from totalorder.service.handling.handlers import Handler
 from totalorder.service.history.records import Topics
-from totalorder.service.own_topic import Message
-from totalorder.service.program import Program
 from totalorder.subscriber.batch import EventBatch
 from totalorder.subscriber.event import Event
 

@@ -8,9 +8,7 @@
 | `leadership` | Which release may commit an event that no replica has applied |
 | `agreement` | One replica's decisions, from the three above |
 | `event_keys` | Gives an event the same key in every region |
-| `log` | The threads that read and write Kafka |
-| `start` | Checks a database before its first event |
-| `commands` | The operator's side |
 
-The first five use no clock and no I/O.
+The first five use no clock and no I/O. `worker/history_log.py` reads and writes Kafka, and `worker/start.py` checks a
+database before its first event.
 """

@@ -16,10 +16,10 @@ from sqlalchemy.exc import DBAPIError
 from sqlalchemy.sql.dml import UpdateBase
 
 from totalorder.errors import Error
+from totalorder.service.handling.run import Run
 from totalorder.service.rows import queries
 from totalorder.service.rows.proofs import Violation
 from totalorder.service.rows.violations import blame_values, is_violation
-from totalorder.service.run import Run
 from totalorder.service.sessions.writes import Writes
 
 

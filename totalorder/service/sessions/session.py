@@ -16,11 +16,11 @@ from sqlalchemy.orm import (
 )
 from sqlalchemy.orm.attributes import flag_modified, instance_state, set_committed_value
 
+from totalorder.service.handling.state import STATE, State
 from totalorder.service.rows.columns import WrongType
 from totalorder.service.rows.models import Model, Models, is_from_factory
 from totalorder.service.rows.tables import Stored, Table
 from totalorder.service.sessions.connection import EventConnection
-from totalorder.service.state import STATE, State
 
 _SAVE_ALL, _DELETE_ALL = (
     getattr(unitofwork, name, None) or getattr(unitofwork, f"_{name}") for name in ("SaveUpdateAll", "DeleteAll")

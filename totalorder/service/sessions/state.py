@@ -8,15 +8,15 @@ from sqlalchemy import Select, inspect
 from sqlalchemy.orm import Session, make_transient
 from sqlalchemy.orm.attributes import flag_modified, set_committed_value
 
-from totalorder.service.open_rows import duplicate, not_of_this_event
+from totalorder.service.handling.open_rows import duplicate, not_of_this_event
+from totalorder.service.handling.run import Run
+from totalorder.service.handling.state import State, check_select
 from totalorder.service.rows.loaded import Change
 from totalorder.service.rows.models import Model
 from totalorder.service.rows.tables import Table
-from totalorder.service.run import Run
 from totalorder.service.sessions.connection import EventConnection
 from totalorder.service.sessions.session import EventSession, new_session
 from totalorder.service.sessions.writes import Writes
-from totalorder.service.state import State, check_select
 
 Row = TypeVar("Row")
 

@@ -13,12 +13,12 @@ from sqlalchemy import JSON, BinaryExpression, BindParameter, BooleanClauseList,
 from sqlalchemy.sql import operators
 
 from totalorder.errors import Error
+from totalorder.service.handling.state import State
 from totalorder.service.rows import statements
 from totalorder.service.rows.loaded import Change, Rows
 from totalorder.service.rows.queries import refuse
 from totalorder.service.rows.tables import Stored, Table
 from totalorder.service.rows.writer import Need
-from totalorder.service.state import State
 
 MAX_ROWS = 100_000
 """That one UPDATE or DELETE with a condition may match."""

@@ -22,17 +22,17 @@ from totalorder.errors import Error, EventRejected, StoreUnavailable
 from totalorder.service.batches.calls import EventFailed, Facts, StartAgain
 from totalorder.service.batches.messages import MessageBatch
 from totalorder.service.batches.payloads import comparison_in
+from totalorder.service.batches.program import Program
 from totalorder.service.batches.waits import MustWait, NeedsRelease
-from totalorder.service.comparison.replica import Comparer
-from totalorder.service.kept import count_kept
+from totalorder.service.bookkeeping.kept import count_kept
 from totalorder.service.log import LOG, log_failure
-from totalorder.service.program import Program
 from totalorder.service.rows.catalog import EXACT_VALUES, Constraints, SchemaBehind, needs_exact_values
 from totalorder.service.rows.tables import Stored, Table
 from totalorder.service.rows.violations import constraint_of, is_violation, refused
 from totalorder.service.rows.workspace import Workspace
 from totalorder.service.rows.writer import Misjudged
 from totalorder.service.worker.chores import Chores
+from totalorder.service.worker.comparer import Comparer
 from totalorder.service.worker.database import Database
 from totalorder.service.worker.history_gate import HistoryGate
 from totalorder.service.worker.hold import Hold

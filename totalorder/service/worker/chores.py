@@ -5,11 +5,11 @@ from contextlib import ExitStack, closing
 from sqlalchemy import func, select
 
 from totalorder.service.batches.messages import MessageBatch
-from totalorder.service.history.log import History
-from totalorder.service.own_tables import FIRST_OUTPUT_MS, LAST_OUTPUT
-from totalorder.service.program import Program
-from totalorder.service.timers import next_due_ms
+from totalorder.service.batches.program import Program
+from totalorder.service.bookkeeping.own_tables import FIRST_OUTPUT_MS, LAST_OUTPUT
+from totalorder.service.bookkeeping.timers import next_due_ms
 from totalorder.service.worker.database import Database
+from totalorder.service.worker.history_log import History
 from totalorder.service.worker.next_tick import NextTick
 from totalorder.service.worker.outputs import OutputPublisher
 from totalorder.service.worker.publisher import Publisher

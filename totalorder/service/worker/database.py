@@ -8,14 +8,14 @@ from sqlalchemy.exc import ArgumentError, SQLAlchemyError
 from sqlalchemy.orm import Session
 
 from totalorder.errors import EnvironmentProblem, SettingsError, StoreUnavailable
-from totalorder.service.own_tables import OwnTables
+from totalorder.service.bookkeeping.own_tables import OwnTables
+from totalorder.service.bookkeeping.wholeness import check_whole
 from totalorder.service.rows import catalog
 from totalorder.service.rows.catalog import Constraints, SchemaBehind
 from totalorder.service.rows.columns import WrongType
 from totalorder.service.rows.models import Models
 from totalorder.service.rows.tables import Table
 from totalorder.service.settings import Settings
-from totalorder.service.wholeness import check_whole
 from totalorder.subscriber.event import describe_error
 
 Row = TypeVar("Row")

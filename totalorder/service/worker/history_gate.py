@@ -10,20 +10,20 @@ import numpy as np
 from sqlalchemy.exc import SQLAlchemyError
 
 from totalorder.errors import ReplicaDiffers
-from totalorder.service import kept
 from totalorder.service.batches.batch import Batch
 from totalorder.service.batches.calls import Facts
+from totalorder.service.batches.program import Program
 from totalorder.service.batches.waits import MustWait, NeedsRelease
-from totalorder.service.history import start
+from totalorder.service.bookkeeping import kept
+from totalorder.service.bookkeeping.own_tables import DIGEST, LAST_EVENT, masked_key
 from totalorder.service.history.agreement import Mismatch
 from totalorder.service.history.disputes import Loss
-from totalorder.service.history.log import History
 from totalorder.service.history.records import Failure, Origin, State, Topics
-from totalorder.service.history.start import FROM_BACKUP, Start
 from totalorder.service.history.sums import Keys, Run
-from totalorder.service.own_tables import DIGEST, LAST_EVENT, masked_key
-from totalorder.service.program import Program
+from totalorder.service.worker import start
 from totalorder.service.worker.database import Database
+from totalorder.service.worker.history_log import History
+from totalorder.service.worker.start import FROM_BACKUP, Start
 from totalorder.subscriber.batch import EventBatch
 from totalorder.subscriber.event import Event
 

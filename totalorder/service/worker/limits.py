@@ -1,6 +1,6 @@
 """How much a worker attempts at once. It affects only speed, and whether a batch fits the database's timeouts."""
 
-from totalorder.service.timers import MAX_PER_TICK
+from totalorder.service.bookkeeping.timers import MAX_PER_TICK
 
 _STEADY_COMMITS = 32
 """How long the limits do not grow after a failure. Otherwise every other batch would wait for the same timeout."""

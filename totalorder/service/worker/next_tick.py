@@ -11,8 +11,8 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from totalorder.kafka.transport import Partition, Record, Transport
-from totalorder.service import own_topic
 from totalorder.service.batches.waits import MustWait
+from totalorder.service.bookkeeping import own_topic
 from totalorder.service.settings import Settings
 from totalorder.subscriber.api.ordered_records import SERVICE_MARK
 from totalorder.subscriber.event import Event

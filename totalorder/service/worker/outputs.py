@@ -20,9 +20,9 @@ from totalorder.errors import StateError
 from totalorder.kafka.producing.state import State
 from totalorder.kafka.producing.writer import TransactionLost
 from totalorder.service.batches.waits import MustWait
+from totalorder.service.bookkeeping.outbox import CHECKSUM_MASK, outputs_in
+from totalorder.service.bookkeeping.progress import Progress
 from totalorder.service.log import LOG
-from totalorder.service.outbox import CHECKSUM_MASK, outputs_in
-from totalorder.service.progress import Progress
 from totalorder.service.settings import Settings
 from totalorder.service.worker.chore import Chore
 from totalorder.service.worker.clients import clients_for

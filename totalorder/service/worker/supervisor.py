@@ -24,20 +24,20 @@ from totalorder.errors import (
     SubscriptionEnded,
     SyncTimeout,
 )
-from totalorder.service.comparison.replica import Comparer
-from totalorder.service.history import start
-from totalorder.service.history.log import History
+from totalorder.service.batches.program import Program
+from totalorder.service.bookkeeping.requests import RELEASE_HEADER
 from totalorder.service.history.records import Topics, View
 from totalorder.service.log import LOG, log_failure
-from totalorder.service.program import Program
-from totalorder.service.requests import RELEASE_HEADER
 from totalorder.service.rows.catalog import SchemaBehind
+from totalorder.service.worker import start
 from totalorder.service.worker.applier import Applier, CommitUnknown
 from totalorder.service.worker.callers import Callers
 from totalorder.service.worker.chores import Chores
 from totalorder.service.worker.clients import clients_for
+from totalorder.service.worker.comparer import Comparer
 from totalorder.service.worker.database import Database
 from totalorder.service.worker.history_gate import HistoryGate, differs
+from totalorder.service.worker.history_log import History
 from totalorder.service.worker.hold import Hold
 from totalorder.service.worker.limits import Limits
 from totalorder.service.worker.publisher import Publisher

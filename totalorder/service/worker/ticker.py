@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable
 
 from totalorder.errors import Error
-from totalorder.service import own_topic
+from totalorder.service.bookkeeping import own_topic
 from totalorder.service.settings import Settings
 from totalorder.service.worker.chore import Chore
 from totalorder.service.worker.publisher import Publisher

@@ -5,12 +5,12 @@ from collections.abc import Iterable
 from contextlib import closing
 
 from totalorder.errors import Error, SettingsError
-from totalorder.service import own_topic
+from totalorder.service.batches.program import Program
+from totalorder.service.bookkeeping import own_topic
 from totalorder.service.history.leadership import HANDOVER_S
-from totalorder.service.history.log import History
 from totalorder.service.history.records import Status, Topics
-from totalorder.service.program import Program
 from totalorder.service.worker.chore import Chore
+from totalorder.service.worker.history_log import History
 from totalorder.service.worker.publisher import Publisher
 from totalorder.subscriber.in_memory import ServiceClients
 from totalorder.subscriber.session.resume.completeness import has_had_records

@@ -13,6 +13,7 @@ from collections.abc import Callable, Mapping
 from concurrent.futures import Future
 from dataclasses import dataclass, field
 
+from totalorder.common.text import few
 from totalorder.errors import BrokerUnavailable, StateError, SubscriptionEnded
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.sites.core import target
@@ -23,7 +24,6 @@ from totalorder.sites.session.ends import SiteEnds
 from totalorder.sites.session.runs import record_of
 from totalorder.sites.session.subscription import Subscription
 from totalorder.subscriber.sync.waiting import Reason, SubscriberTracker, Waiting, unacknowledged
-from totalorder.text import few
 
 _MAX_NAMED = 5
 _NEAR_REJOIN_MS = 2_000

@@ -8,7 +8,7 @@ from contextvars import ContextVar
 from types import TracebackType
 from typing import TypeVar
 
-from totalorder.defects import defect_in
+from totalorder.common.defects import defect_in
 from totalorder.errors import Defect, Error, SettingsError
 from totalorder.subscriber.monitoring.reporter import LOG
 

@@ -28,7 +28,7 @@ from totalorder.subscriber.delivery.steps.cursor import OrderCursor
 from totalorder.subscriber.delivery.steps.deliverer import Deliverer
 from totalorder.subscriber.delivery.steps.grants import GrantFollower
 from totalorder.subscriber.delivery.steps.intake import StampIntake
-from totalorder.subscriber.delivery.steps.lifecycle import Input, Lifecycle, State
+from totalorder.subscriber.delivery.steps.lifecycle import Input, Lifecycle, MachineState
 from totalorder.subscriber.delivery.steps.notices import LossNotices
 from totalorder.subscriber.delivery.steps.switcher import SetSwitcher
 from totalorder.subscriber.delivery.topic_set_change import TopicSetChange, patterns_of
@@ -538,7 +538,7 @@ class DeliveryMachine:
     def _flush(self) -> list[Effect]:
         if not self._life.is_over:
             self._events.regulate(self._cursor.order)
-        if self._life.state is not State.DROPPED and due():
+        if self._life.state is not MachineState.DROPPED and due():
             self._check_whole()
         done = [effect for effect in self._effects if self._hole is None or not isinstance(effect, Reads)]
         self._effects.clear()  # the machine's components hold a reference to this list

@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 import numpy as np
 
+from totalorder.common.text import few
 from totalorder.errors import BrokerUnavailable, Error, EventsLost, SettingsError
 from totalorder.kafka.scan import read_range
 from totalorder.kafka.transport import Partition, Record, Transport
@@ -24,7 +25,6 @@ from totalorder.sequencer.wire.stamps import Source
 from totalorder.subscriber.fetch.stamps_scanner import Others
 from totalorder.subscriber.reading.stamps import CompleteBatch
 from totalorder.subscriber.reading.topic_filter import TopicFilter
-from totalorder.text import few
 
 Offsets = Mapping[Source, int]
 _LOG = logging.getLogger("totalorder.subscriber")

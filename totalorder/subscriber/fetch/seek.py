@@ -11,6 +11,7 @@ from typing import Literal, TypeVar
 
 import numpy as np
 
+from totalorder.common.text import few
 from totalorder.errors import BatchesMissing, EventsLost
 from totalorder.kafka.transport import Partition, Transport
 from totalorder.sequencer.wire.control import Answer, Grant, Link
@@ -29,7 +30,6 @@ from totalorder.subscriber.reading.search import Search, StampsProbe
 from totalorder.subscriber.reading.stamps import UNKNOWN, CompleteBatch
 from totalorder.subscriber.reading.topic_filter import ALL_TOPICS, TopicFilter
 from totalorder.subscriber.start import Published, ms_of
-from totalorder.text import few
 
 T = TypeVar("T")
 _LOG = logging.getLogger("totalorder.subscriber")

@@ -7,6 +7,7 @@ from contextlib import suppress
 from difflib import get_close_matches
 from typing import NamedTuple
 
+from totalorder.common.text import few
 from totalorder.errors import BrokerUnavailable, EventsLost, SettingsError, StateError, SubscriptionEnded
 from totalorder.kafka import groups
 from totalorder.sequencer.wire.position import SavedPosition
@@ -26,7 +27,6 @@ from totalorder.subscriber.group.offsets import (
     reset_command,
 )
 from totalorder.subscriber.options import Options
-from totalorder.text import few
 
 _LOG = logging.getLogger("totalorder.subscriber")
 _POLL_S = 0.2

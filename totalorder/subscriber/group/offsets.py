@@ -13,10 +13,10 @@ from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple
 
+from totalorder.common.text import few
 from totalorder.errors import SettingsError
 from totalorder.sequencer.wire.position import SavedPosition
 from totalorder.sequencer.wire.stamps import Source
-from totalorder.text import few
 
 if TYPE_CHECKING:
     from totalorder.kafka.groups import Commits, Committed

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from typing import NamedTuple
 
-from totalorder.backoff import backoff_s
+from totalorder.common.backoff import backoff_s
 from totalorder.errors import PayloadError, SettingsError, StoreUnavailable
 from totalorder.subscriber.positions.failures import Cause, cause_of, omits_column
 from totalorder.subscriber.validation import check_count, check_seconds

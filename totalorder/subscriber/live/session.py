@@ -33,7 +33,7 @@ from totalorder.subscriber.live.output.gate import Gate
 from totalorder.subscriber.live.places import PositionParts
 from totalorder.subscriber.live.replay import replay
 from totalorder.subscriber.live.schedule import CONFIRM_S, IDLE_CONFIRM_S, QUIET_CONFIRM_S, StampSchedule
-from totalorder.subscriber.live.states import SessionState, Signal, State
+from totalorder.subscriber.live.states import LiveState, SessionState, Signal
 from totalorder.subscriber.options import Options
 from totalorder.subscriber.session.observer import Observer
 from totalorder.subscriber.session.stamped import StampedSession
@@ -48,7 +48,7 @@ _STALLED_S = 2.0
 """Stamps that have delivered nothing for this long no longer keep the slice log from being followed."""
 _NO_BATCH_MS = 5_000
 """If a slice is this much older than the newest and no batch has come, the whole log is searched."""
-_WAITING_FOR_LOG = (State.LIVE, State.CATCHING_UP)
+_WAITING_FOR_LOG = (LiveState.LIVE, LiveState.CATCHING_UP)
 
 
 S = TypeVar("S", bound=StampedSession[Any])
@@ -289,7 +289,7 @@ class LiveSession(Observer, ABC, Generic[S]):
         found = self.gate.obstacle()
         if found is Obstacle.END:
             return found
-        if self._state.current is State.BACKLOG:
+        if self._state.current is LiveState.BACKLOG:
             return None
         return found or (self.machine.builder.obstacle if self.machine.is_following else Obstacle.LOST_PLACE)
 
@@ -358,7 +358,7 @@ class LiveSession(Observer, ABC, Generic[S]):
         backlog = len(self.stamped.ready) + self.stamped.machine.waiting_stamps - self.ledger.pending
         few = min(self._options.max_buffered, 1 + budget.BATCH_BYTES // self.machine.buffers.record_bytes // 2)
         self._state.weigh(backlog if self._late_limit is None and now < self._stalled_at else 0, few)
-        self.machine.read_events(is_wanted=self._state.current is not State.BACKLOG)
+        self.machine.read_events(is_wanted=self._state.current is not LiveState.BACKLOG)
 
     def _confirm(self) -> None:
         """Match the stamped events with the live deliveries. Afterwards, what is ready is new to the application."""

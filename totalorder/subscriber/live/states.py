@@ -9,7 +9,7 @@ _BACKLOG = 5
 """Stamps for this many times the events that the buffers hold are a backlog."""
 
 
-class State(IntEnum):
+class LiveState(IntEnum):
     """What a session is doing. It waits for the slice log when LIVE or CATCHING_UP, and otherwise for the stamps."""
 
     CLOSED = auto()
@@ -45,33 +45,33 @@ class Signal(IntEnum):
 class Transition(NamedTuple):
     """The next state. It applies only once `after_s` have passed since the last transition."""
 
-    state: State
+    state: LiveState
     after_s: float = 0.0
 
 
 _USUAL = {
-    Signal.STOPPED: Transition(State.CLOSED),
-    Signal.BLOCKED: Transition(State.HELD),
-    Signal.UNLOCATED: Transition(State.LOCATING),
-    Signal.OVERTAKEN: Transition(State.CATCHING_UP),
-    Signal.FOLLOWING: Transition(State.LIVE),
-    Signal.STAMPED_DELIVERY: Transition(State.STAMPS_FIRST),
-    Signal.MANY_STAMPS: Transition(State.BACKLOG),
+    Signal.STOPPED: Transition(LiveState.CLOSED),
+    Signal.BLOCKED: Transition(LiveState.HELD),
+    Signal.UNLOCATED: Transition(LiveState.LOCATING),
+    Signal.OVERTAKEN: Transition(LiveState.CATCHING_UP),
+    Signal.FOLLOWING: Transition(LiveState.LIVE),
+    Signal.STAMPED_DELIVERY: Transition(LiveState.STAMPS_FIRST),
+    Signal.MANY_STAMPS: Transition(LiveState.BACKLOG),
 }
-TRANSITIONS: dict[State, dict[Signal, Transition]] = {
-    State.CLOSED: _USUAL,
-    State.LOCATING: _USUAL,
-    State.CATCHING_UP: _USUAL,
-    State.HELD: _USUAL,
-    State.LIVE: _USUAL,
-    State.STAMPS_FIRST: {
+TRANSITIONS: dict[LiveState, dict[Signal, Transition]] = {
+    LiveState.CLOSED: _USUAL,
+    LiveState.LOCATING: _USUAL,
+    LiveState.CATCHING_UP: _USUAL,
+    LiveState.HELD: _USUAL,
+    LiveState.LIVE: _USUAL,
+    LiveState.STAMPS_FIRST: {
         **_USUAL,
-        Signal.FOLLOWING: Transition(State.LIVE, after_s=1.0),
-        Signal.LIVE_DELIVERY: Transition(State.LIVE),
+        Signal.FOLLOWING: Transition(LiveState.LIVE, after_s=1.0),
+        Signal.LIVE_DELIVERY: Transition(LiveState.LIVE),
     },
-    State.BACKLOG: {
-        Signal.MANY_STAMPS: Transition(State.BACKLOG),
-        Signal.FEW_STAMPS: Transition(State.STAMPS_FIRST, after_s=0.05),
+    LiveState.BACKLOG: {
+        Signal.MANY_STAMPS: Transition(LiveState.BACKLOG),
+        Signal.FEW_STAMPS: Transition(LiveState.STAMPS_FIRST, after_s=0.05),
     },
 }
 """A signal that is not listed for a state changes nothing."""
@@ -82,7 +82,7 @@ class SessionState:
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
-        self.current = State.CLOSED
+        self.current = LiveState.CLOSED
         self._since = -math.inf
 
     def signal(self, signal: Signal) -> None:

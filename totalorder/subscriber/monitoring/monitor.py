@@ -10,8 +10,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final
 
+from totalorder.common.text import few
 from totalorder.subscriber.delivery.waits import Wait as Wait
-from totalorder.text import few
 
 _LOG = logging.getLogger("totalorder.subscriber")
 LOG_WAIT_S: Final = 3.0

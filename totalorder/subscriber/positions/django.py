@@ -5,8 +5,8 @@ from collections.abc import Iterator
 from contextlib import AbstractAsyncContextManager, contextmanager, suppress
 from typing import Any
 
+from totalorder.common.extras import missing_extra
 from totalorder.errors import SettingsError
-from totalorder.extras import missing_extra
 from totalorder.subscriber.positions.sql_version import check_version
 from totalorder.subscriber.positions.store import PLACE_CHARS, Execute, PositionStore, Transaction
 from totalorder.subscriber.refusals import combination_error

@@ -3,12 +3,12 @@
 The id takes the other id's row and marks over, in one transaction. From then on, it is an id that has a row.
 """
 
+from totalorder.common.text import few
 from totalorder.errors import StateError
 from totalorder.subscriber.monitoring.reporter import LOG
 from totalorder.subscriber.positions.marks import PARKING, WORKER
 from totalorder.subscriber.positions.store import MARKS_TABLE, Execute, Holder, PositionStore
 from totalorder.subscriber.start import STORED, stored_id
-from totalorder.text import few
 
 _READ = "SELECT subscriber, place FROM totalorder_positions WHERE domain = :domain"
 _RENAME_ROW = "UPDATE totalorder_positions SET subscriber = :id WHERE domain = :domain AND subscriber = :source"

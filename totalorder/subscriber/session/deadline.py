@@ -5,6 +5,7 @@ import math
 from collections.abc import Callable, Sequence
 from contextlib import closing
 
+from totalorder.common.text import few
 from totalorder.errors import (
     BrokerUnavailable,
     Error,
@@ -20,7 +21,6 @@ from totalorder.subscriber.fetch.fetcher import DomainFetcher
 from totalorder.subscriber.fetch.resolve import PositionResolver
 from totalorder.subscriber.monitoring.reporter import Reporter
 from totalorder.subscriber.options import Options
-from totalorder.text import few
 
 _LOG = logging.getLogger("totalorder.subscriber")
 WAIT_S = 0.2

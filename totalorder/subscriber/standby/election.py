@@ -10,8 +10,8 @@ from collections.abc import Collection
 from dataclasses import asdict, dataclass
 from typing import Literal
 
+from totalorder.common.text import few
 from totalorder.sequencer.wire.safe_json import number, parse_json, text
-from totalorder.text import few
 
 VERSION = 1
 HEARTBEAT_S = 1.0

@@ -7,6 +7,7 @@ from contextlib import closing
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple
 
+from totalorder.common.text import few
 from totalorder.errors import BrokerUnavailable, SettingsError
 from totalorder.sequencer.wire.control import Answer, Retired
 from totalorder.sequencer.wire.stamps import KafkaTopic, StampedBatch
@@ -18,7 +19,6 @@ from totalorder.subscriber.sync.waiting import (
     Waiting,
     unacknowledged,
 )
-from totalorder.text import few
 
 if TYPE_CHECKING:
     from totalorder.kafka.log.ends import DomainEnds

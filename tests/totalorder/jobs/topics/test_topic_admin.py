@@ -3,7 +3,7 @@
 import pytest
 from structlog.testing import capture_logs
 
-from totalorder import wait_notice
+from totalorder.common import wait_notice
 from totalorder.config import make_settings
 from totalorder.errors import BrokerUnavailable
 from totalorder.jobs.topics import topic_admin as topics

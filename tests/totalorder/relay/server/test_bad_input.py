@@ -7,11 +7,11 @@ import pytest
 from relay_server.running import sse_messages, take
 from waiting import wait_until
 
+from totalorder.common.user_input import parse_address
 from totalorder.errors import SettingsError
 from totalorder.relay import RelayReader
 from totalorder.relay.core.frames import MAX_REQUEST_BYTES
 from totalorder.relay.server.settings import DEFAULT_PORT, RelaySettings
-from totalorder.user_input import parse_address
 
 ORDERS = {"topics": ["orders"]}
 UPGRADE = (

@@ -13,7 +13,7 @@ from sim.small_domain import Simulation, take
 
 from totalorder.cli import app
 from totalorder.cli.app import main
-from totalorder.defects import defect_in
+from totalorder.common.defects import defect_in
 from totalorder.errors import Defect, Error, HandlerFailed, PayloadError
 from totalorder.kafka.transport import Partition
 from totalorder.sequencer.wire import invariants

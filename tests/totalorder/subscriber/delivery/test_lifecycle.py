@@ -4,7 +4,7 @@ from itertools import product
 
 import pytest
 
-from totalorder.subscriber.delivery.steps.lifecycle import TRANSITIONS, Input, Lifecycle, State
+from totalorder.subscriber.delivery.steps.lifecycle import TRANSITIONS, Input, Lifecycle, MachineState
 
 
 def test_a_halt_or_an_end_is_final_and_every_state_is_reached():
@@ -19,7 +19,7 @@ def test_a_halt_or_an_end_is_final_and_every_state_is_reached():
             reached.add(life.state)
             assert life.is_over == bool(seen & {Input.END, Input.DROP})
             assert life.is_halted == (Input.STAMP_GAP in seen and not life.is_over)
-    assert reached == set(State)
+    assert reached == set(MachineState)
 
 
 def test_an_input_without_a_transition_is_named():

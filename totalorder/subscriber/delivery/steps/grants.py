@@ -13,7 +13,7 @@ from totalorder.subscriber.delivery.effects import (
 from totalorder.subscriber.delivery.events import SubscriptionBuffers
 from totalorder.subscriber.delivery.stamps import Stamps
 from totalorder.subscriber.delivery.steps.cursor import OrderCursor
-from totalorder.subscriber.delivery.steps.lifecycle import Input, Lifecycle, State
+from totalorder.subscriber.delivery.steps.lifecycle import Input, Lifecycle, MachineState
 from totalorder.subscriber.delivery.topic_set_change import if_all_match
 from totalorder.subscriber.delivery.topic_sets import TopicSets
 
@@ -72,7 +72,7 @@ class GrantFollower:
 
     def take(self, answer: Link) -> None:
         """Process a grant or an end of any id. Raises Fenced if another process has taken over this one."""
-        if answer.id != self._id or self._life.state is State.DROPPED:
+        if answer.id != self._id or self._life.state is MachineState.DROPPED:
             return
         own = answer.nonce == self._nonce
         if answer.g <= self._sets.chain_g:

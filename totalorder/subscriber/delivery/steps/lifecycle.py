@@ -7,7 +7,7 @@ No input leads from a halt back to DELIVERING: a successor takes over instead.
 from enum import Enum, auto
 
 
-class State(Enum):
+class MachineState(Enum):
     """Where a machine is in its life."""
 
     AWAITING_GRANT = auto()
@@ -37,43 +37,47 @@ class Input(Enum):
 
 
 TRANSITIONS = {
-    State.AWAITING_GRANT: {
-        Input.GRANT: State.DELIVERING,
-        Input.PREDICTION: State.PREDICTED,
-        Input.STAMP_GAP: State.HALTED_AWAITING_GRANT,
-        Input.DROP: State.DROPPED,
+    MachineState.AWAITING_GRANT: {
+        Input.GRANT: MachineState.DELIVERING,
+        Input.PREDICTION: MachineState.PREDICTED,
+        Input.STAMP_GAP: MachineState.HALTED_AWAITING_GRANT,
+        Input.DROP: MachineState.DROPPED,
     },
-    State.PREDICTED: {
-        Input.GRANT: State.DELIVERING,
-        Input.STAMP_GAP: State.HALTED_AWAITING_GRANT,
-        Input.DROP: State.DROPPED,
+    MachineState.PREDICTED: {
+        Input.GRANT: MachineState.DELIVERING,
+        Input.STAMP_GAP: MachineState.HALTED_AWAITING_GRANT,
+        Input.DROP: MachineState.DROPPED,
     },
-    State.DELIVERING: {
-        Input.GRANT: State.DELIVERING,
-        Input.STAMP_GAP: State.HALTED,
-        Input.END: State.FINISHED,
-        Input.DROP: State.DROPPED,
+    MachineState.DELIVERING: {
+        Input.GRANT: MachineState.DELIVERING,
+        Input.STAMP_GAP: MachineState.HALTED,
+        Input.END: MachineState.FINISHED,
+        Input.DROP: MachineState.DROPPED,
     },
-    State.HALTED_AWAITING_GRANT: {
-        Input.GRANT: State.HALTED,
-        Input.STAMP_GAP: State.HALTED_AWAITING_GRANT,
-        Input.DROP: State.DROPPED,
+    MachineState.HALTED_AWAITING_GRANT: {
+        Input.GRANT: MachineState.HALTED,
+        Input.STAMP_GAP: MachineState.HALTED_AWAITING_GRANT,
+        Input.DROP: MachineState.DROPPED,
     },
-    State.HALTED: {Input.GRANT: State.HALTED, Input.STAMP_GAP: State.HALTED, Input.DROP: State.DROPPED},
-    State.FINISHED: {Input.STAMP_GAP: State.FINISHED, Input.DROP: State.DROPPED},
-    State.DROPPED: {Input.STAMP_GAP: State.DROPPED, Input.DROP: State.DROPPED},
+    MachineState.HALTED: {
+        Input.GRANT: MachineState.HALTED,
+        Input.STAMP_GAP: MachineState.HALTED,
+        Input.DROP: MachineState.DROPPED,
+    },
+    MachineState.FINISHED: {Input.STAMP_GAP: MachineState.FINISHED, Input.DROP: MachineState.DROPPED},
+    MachineState.DROPPED: {Input.STAMP_GAP: MachineState.DROPPED, Input.DROP: MachineState.DROPPED},
 }
-_GRANTED = (State.DELIVERING, State.HALTED, State.FINISHED)
-_DELIVERING = (State.PREDICTED, State.DELIVERING)
-_HALTED = (State.HALTED_AWAITING_GRANT, State.HALTED)
-_OVER = (State.FINISHED, State.DROPPED)
+_GRANTED = (MachineState.DELIVERING, MachineState.HALTED, MachineState.FINISHED)
+_DELIVERING = (MachineState.PREDICTED, MachineState.DELIVERING)
+_HALTED = (MachineState.HALTED_AWAITING_GRANT, MachineState.HALTED)
+_OVER = (MachineState.FINISHED, MachineState.DROPPED)
 
 
 class Lifecycle:
     """The current state. Only `process` changes it."""
 
     def __init__(self) -> None:
-        self.state = State.AWAITING_GRANT
+        self.state = MachineState.AWAITING_GRANT
 
     def process(self, cause: Input) -> None:
         """Make the transition for an input."""

@@ -14,7 +14,7 @@ from totalorder.subscriber.delivery.events import SubscriptionBuffers
 from totalorder.subscriber.delivery.stamps import Stamps
 from totalorder.subscriber.delivery.steps.cursor import OrderCursor
 from totalorder.subscriber.delivery.steps.intake import StampIntake
-from totalorder.subscriber.delivery.steps.lifecycle import Input, Lifecycle, State
+from totalorder.subscriber.delivery.steps.lifecycle import Input, Lifecycle, MachineState
 from totalorder.subscriber.delivery.topic_set_change import TopicSetChange
 from totalorder.subscriber.delivery.topic_sets import TopicSets
 
@@ -64,7 +64,7 @@ class SetSwitcher:
         topics = self._sets.topics
         if switch.stamps_partitions > self._sets.stamps_partitions:
             return False
-        if switch.lapse and self._life.state is State.PREDICTED:
+        if switch.lapse and self._life.state is MachineState.PREDICTED:
             return False  # the predicted grant replaces the expiry
 
         if not switch.exact:

@@ -6,6 +6,7 @@ Each function named `missing_…` returns a description of what is missing, whic
 import logging
 from collections.abc import Collection, Iterable, Sequence
 
+from totalorder.common.text import few
 from totalorder.errors import EventsLost, SettingsError
 from totalorder.kafka.transport import Partition, Transport
 from totalorder.sequencer.wire.control import Answer, Grant, Retired, Skipped
@@ -15,7 +16,6 @@ from totalorder.subscriber.fetch.seek import StartLocator
 from totalorder.subscriber.fetch.stamps_scanner import Others
 from totalorder.subscriber.options import Options
 from totalorder.subscriber.reading.topic_filter import TopicFilter
-from totalorder.text import few
 
 _LOG = logging.getLogger("totalorder.subscriber")
 _MAX_NAMED = 5

@@ -7,6 +7,7 @@ from dataclasses import replace
 from datetime import datetime
 from typing import Literal
 
+from totalorder.common.text import few
 from totalorder.errors import EventsLost, SettingsError
 from totalorder.kafka.transport import Transport
 from totalorder.sequencer.wire.control import Ended, Grant, Link, Retired
@@ -23,7 +24,6 @@ from totalorder.subscriber.reading.topic_filter import NO_TOPIC, TopicFilter
 from totalorder.subscriber.session.deadline import RequestDeadline
 from totalorder.subscriber.session.grant_history import GrantHistory
 from totalorder.subscriber.start import Published
-from totalorder.text import few
 
 _LOG = logging.getLogger("totalorder.subscriber")
 _MAX_NAMED = 10

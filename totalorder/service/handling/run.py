@@ -8,7 +8,7 @@ from typing import Any, NoReturn, TypeVar
 from sqlalchemy import BindParameter, Connection, Select
 
 from totalorder.errors import Error, EventRejected
-from totalorder.service.handlers import Handler
+from totalorder.service.handling.handlers import Handler
 from totalorder.service.rows.answers import answer
 from totalorder.service.rows.groups import Grouping, Groups
 from totalorder.service.rows.loaded import MAX_GROUP_ROWS, Lookup

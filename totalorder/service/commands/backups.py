@@ -9,9 +9,9 @@ from sqlalchemy import Connection
 from sqlalchemy.exc import SQLAlchemyError
 
 from totalorder.errors import SettingsError, StateError, StoreUnavailable
-from totalorder.service.comparison.channel import open_channel
+from totalorder.service.bookkeeping.wholeness import COPY_WHOLE, check_whole
+from totalorder.service.commands.channel import open_channel
 from totalorder.service.settings import Settings
-from totalorder.service.wholeness import COPY_WHOLE, check_whole
 from totalorder.service.worker.database import Database
 from totalorder.subscriber.event import describe_error
 

@@ -10,14 +10,14 @@ from sqlalchemy import inspect, select
 
 from totalorder.errors import SettingsError, StateError
 from totalorder.kafka.transport import Partition, Transport
-from totalorder.service.comparison.backups import reading
-from totalorder.service.comparison.channel import open_channel
+from totalorder.service.commands.backups import reading
+from totalorder.service.commands.channel import open_channel
 from totalorder.service.history import records
 from totalorder.service.history.agreement import HEARTBEAT_S
-from totalorder.service.history.log import entry_of
 from totalorder.service.history.records import Entry, Failure, Status, Trust, Verdict
 from totalorder.service.settings import Place, history_place
 from totalorder.service.worker.clients import clients_for
+from totalorder.service.worker.history_log import entry_of
 from totalorder.sites.federation import Federation
 from totalorder.subscriber.options import Options
 

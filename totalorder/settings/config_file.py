@@ -7,8 +7,8 @@ from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
+from totalorder.common.user_input import read_text
 from totalorder.errors import SettingsError
-from totalorder.user_input import read_text
 
 MAX_BYTES = 4_000_000
 MAX_DEPTH = 100

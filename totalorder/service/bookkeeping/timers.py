@@ -13,7 +13,7 @@ import re
 from sqlalchemy import Connection, func, select
 
 from totalorder.errors import EventRejected, SettingsError
-from totalorder.service.own_tables import LAST_TIMER, Counters
+from totalorder.service.bookkeeping.own_tables import LAST_TIMER, Counters
 from totalorder.service.rows import statements
 from totalorder.service.rows.tables import Stored, Table
 from totalorder.service.rows.workspace import Workspace

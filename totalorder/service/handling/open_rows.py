@@ -3,12 +3,12 @@
 from typing import Any, NoReturn, TypeVar
 
 from totalorder.errors import Error, EventRejected
+from totalorder.service.bookkeeping.timers import TimerId
+from totalorder.service.handling.run import Run
 from totalorder.service.rows.loaded import Change, Rows
 from totalorder.service.rows.proofs import Violation
 from totalorder.service.rows.tables import Stored, Table
 from totalorder.service.rows.workspace import in_write_order
-from totalorder.service.run import Run
-from totalorder.service.timers import TimerId
 
 Row = TypeVar("Row")
 _UNKNOWN: Any = object()

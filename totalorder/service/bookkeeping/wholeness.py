@@ -3,7 +3,7 @@
 from sqlalchemy import Connection, inspect, select
 
 from totalorder.errors import StateError
-from totalorder.service.own_tables import LAST_OUTPUT, LAST_TIMER, OwnTables
+from totalorder.service.bookkeeping.own_tables import LAST_OUTPUT, LAST_TIMER, OwnTables
 
 COPY_WHOLE = "Copy a replica's whole database, with the tables totalorder_*"
 

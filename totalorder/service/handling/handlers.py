@@ -18,8 +18,8 @@ from pydantic import Discriminator, PydanticUserError, TypeAdapter, ValidationEr
 from sqlalchemy.orm import Session
 
 from totalorder.errors import Error, EventRejected, SettingsError
-from totalorder.service import schemas
-from totalorder.service.kept import MALFORMED
+from totalorder.service.bookkeeping.kept import MALFORMED
+from totalorder.service.handling import schemas
 from totalorder.service.values import Reading, ValueChanged, check_own_reading, checked_json, is_struct, secret_in
 from totalorder.subscriber.event import Event
 from totalorder.subscriber.payloads import is_registry_failure

@@ -6,7 +6,7 @@ from sqlalchemy import Connection, func, select
 
 from totalorder.errors import EventRejected
 from totalorder.kafka.headers import Headers, encode_headers
-from totalorder.service.own_tables import LAST_KEPT, Counters
+from totalorder.service.bookkeeping.own_tables import LAST_KEPT, Counters
 from totalorder.service.rows import statements
 from totalorder.service.rows.tables import Stored, Table
 from totalorder.service.rows.workspace import Workspace

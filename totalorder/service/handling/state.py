@@ -10,14 +10,14 @@ from sqlalchemy import Select, func, select
 from sqlalchemy.orm import Session
 
 from totalorder.errors import Error, EventRejected
-from totalorder.service.open_rows import OpenRows
-from totalorder.service.outbox import encode_output
-from totalorder.service.own_tables import LAST_ID, UUID_POOL
-from totalorder.service.requests import RANDOM_HEADER
+from totalorder.service.bookkeeping.outbox import encode_output
+from totalorder.service.bookkeeping.own_tables import LAST_ID, UUID_POOL
+from totalorder.service.bookkeeping.requests import RANDOM_HEADER
+from totalorder.service.bookkeeping.timers import TimerId, timer_id
+from totalorder.service.handling.open_rows import OpenRows
 from totalorder.service.rows.loaded import Change
 from totalorder.service.rows.tables import Field, Table
 from totalorder.service.rows.writer import Need
-from totalorder.service.timers import TimerId, timer_id
 from totalorder.service.values import check_own_reading, checked_json
 from totalorder.subscriber.event import Event
 

@@ -9,9 +9,9 @@ from sqlalchemy import Dialect
 from totalorder.errors import Error
 from totalorder.service.batches.prefetch import Prefetcher
 from totalorder.service.batches.waits import NeedsRelease
-from totalorder.service.handlers import Handler
+from totalorder.service.bookkeeping.own_tables import OwnTables
+from totalorder.service.handling.handlers import Handler
 from totalorder.service.log import LOG
-from totalorder.service.own_tables import OwnTables
 from totalorder.service.rows.models import Models
 from totalorder.service.rows.plans import Plans
 from totalorder.service.rows.queries import dialect_for_handlers

@@ -6,9 +6,9 @@ from dataclasses import asdict, dataclass
 from typing import Any
 
 from totalorder.errors import StateError
-from totalorder.service.comparison.channel import Report, open_channel
+from totalorder.service.bookkeeping.own_topic import SWITCH
+from totalorder.service.commands.channel import Report, open_channel
 from totalorder.service.comparison.hashes import Findings, Selection, Sums, find_differences
-from totalorder.service.own_topic import SWITCH
 from totalorder.subscriber.validation import check_seconds
 
 TIMEOUT_S = 30.0

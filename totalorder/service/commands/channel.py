@@ -9,18 +9,18 @@ from typing import Any
 
 from pydantic import BaseModel
 
+from totalorder.common.text import did_you_mean
 from totalorder.errors import SettingsError
 from totalorder.kafka.scan import read_range, records_of
 from totalorder.kafka.topic_names import check_topic_name
 from totalorder.kafka.transport import Partition, Record, Transport
 from totalorder.monitoring.subscriptions import SubscriptionTable
 from totalorder.sequencer.wire.names import DomainTopics
-from totalorder.service import own_topic
+from totalorder.service.bookkeeping import own_topic
 from totalorder.service.worker.clients import clients_for
 from totalorder.sites.federation import Federation
 from totalorder.sites.status import federation_ids
 from totalorder.subscriber.options import Options
-from totalorder.text import did_you_mean
 
 _POLL_S = 0.05
 _CHECKED_RECORDS = 10

@@ -22,8 +22,8 @@ from typing import NamedTuple
 from sqlalchemy import func, select
 
 from totalorder.errors import EventRejected, RequestConflict, SettingsError
+from totalorder.service.bookkeeping.own_tables import CLOCK, MAX_ID_CHARS, TICKS_ONLY, Counters, OwnTables
 from totalorder.service.log import LOG
-from totalorder.service.own_tables import CLOCK, MAX_ID_CHARS, TICKS_ONLY, Counters, OwnTables
 from totalorder.service.rows import statements
 from totalorder.service.rows.tables import Stored
 from totalorder.service.rows.workspace import Workspace

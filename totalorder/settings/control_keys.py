@@ -4,10 +4,10 @@ import os
 import secrets
 from functools import partial
 
+from totalorder.common.user_input import read_text, user_path
 from totalorder.errors import SettingsError
 from totalorder.sequencer.wire.key_pairs import KEY_BYTES, PublicKey, SecretKey
 from totalorder.sequencer.wire.signing import Signatures
-from totalorder.user_input import read_text, user_path
 
 
 def keys_in(text: str) -> tuple[str, ...]:

@@ -6,14 +6,14 @@ from pydantic import BaseModel
 from sqlalchemy import Connection, func, inspect, select
 
 from totalorder.errors import StateError
+from totalorder.service.batches.program import Program
+from totalorder.service.bookkeeping.own_tables import OwnTables
+from totalorder.service.bookkeeping.wholeness import COPY_WHOLE
 from totalorder.service.comparison.hashes import Selection, Summary
 from totalorder.service.comparison.snapshot import chunks_of
 from totalorder.service.history.event_keys import hash_of
 from totalorder.service.history.records import Origin, Status, Topics
-from totalorder.service.own_tables import OwnTables
-from totalorder.service.program import Program
 from totalorder.service.rows.catalog import SchemaBehind
-from totalorder.service.wholeness import COPY_WHOLE
 from totalorder.service.worker.database import Database
 
 Value = TypeVar("Value", bound=BaseModel)

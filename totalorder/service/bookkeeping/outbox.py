@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from totalorder.errors import EventRejected
 from totalorder.kafka.headers import Headers, decode_headers, encode_headers
-from totalorder.service.own_tables import FIRST_OUTPUT_MS, LAST_OUTPUT, OUTPUT_CHECKSUM, Counters
+from totalorder.service.bookkeeping.own_tables import FIRST_OUTPUT_MS, LAST_OUTPUT, OUTPUT_CHECKSUM, Counters
 from totalorder.service.rows import statements
 from totalorder.service.rows.tables import Stored, Table
 from totalorder.service.rows.workspace import Workspace

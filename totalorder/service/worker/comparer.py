@@ -13,11 +13,11 @@ from typing import Any
 from sqlalchemy import Connection
 
 from totalorder.errors import Error
-from totalorder.service import own_topic
+from totalorder.service.bookkeeping import own_topic
+from totalorder.service.bookkeeping.own_tables import RULES, UNCOMPARED_COLUMNS, UNCOMPARED_COUNTERS
 from totalorder.service.comparison.hashes import Selection, Summary, Sums
 from totalorder.service.comparison.snapshot import chunks_of, snapshot_of
 from totalorder.service.log import LOG
-from totalorder.service.own_tables import RULES, UNCOMPARED_COLUMNS, UNCOMPARED_COUNTERS
 from totalorder.service.settings import Settings
 from totalorder.service.worker.database import Database
 from totalorder.service.worker.publisher import OwnRecord, Publisher

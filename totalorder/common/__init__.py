@@ -1,0 +1,1 @@
+"""What every package may use: backoffs, messages, notices, the reading of users' input, and Ctrl-C."""
