@@ -20,7 +20,6 @@ from totalorder.service.history.event_keys import hash_of
 from totalorder.service.history.records import Topics
 from totalorder.service.rows.tables import Stored
 from totalorder.service.rows.workspace import Workspace
-from totalorder.service.worker import start
 from totalorder.subscriber.batch import EventBatch
 from totalorder.subscriber.event import Event
 
@@ -97,7 +96,7 @@ class MessageBatch(Batch):
     def _change_topics(self, topics: Topics) -> None:
         if topics.epoch >= self.topics.epoch and topics != self.topics:
             self.topics = topics
-            start.save(self._workspace.connection, self._program.own, topics)
+            self._program.own.save(self._workspace.connection, topics)
             self._workspace.must_commit = True
 
     # --- a kept event -------------------------------------------------------------------------------------------------

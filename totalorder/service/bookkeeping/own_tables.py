@@ -1,9 +1,10 @@
 """The tables that a service keeps beside the application's (docs/reference/formats.md)."""
 
 from collections.abc import Iterable
-from typing import Any
+from typing import Any, TypeVar
 
-from sqlalchemy import BigInteger, Column, Connection, Index, LargeBinary, String, inspect
+from pydantic import BaseModel
+from sqlalchemy import BigInteger, Column, Connection, Index, LargeBinary, String, inspect, select
 from sqlalchemy.orm import declarative_base
 
 from totalorder.service.rows import statements
@@ -11,6 +12,7 @@ from totalorder.service.rows.plain import plain_class
 from totalorder.service.rows.tables import Stored, Table
 from totalorder.service.rows.workspace import Workspace
 
+Value = TypeVar("Value", bound=BaseModel)
 MAX_ID_CHARS = 200
 MAX_TIMER_CHARS = 500
 _MAX_CHUNK_BYTES = (1 << 24) - 1
@@ -118,6 +120,19 @@ class OwnTables:
         self.counter_names = [CLOCK, LAST_ID, UUID_POOL, RULES, LAST_TIMER, *UNCOMPARED_COUNTERS, *self.numbered]
         if has_outbox:
             self.counter_names += [LAST_OUTPUT, FIRST_OUTPUT_MS, OUTPUT_CHECKSUM]
+
+    def load(self, connection: Connection, kind: type[Value]) -> Value | None:
+        """Return what the database keeps of the history: its Origin, Topics or View."""
+        columns = self.history.sql.c
+        value = connection.scalar(select(columns.value).where(columns.name == kind.__name__.lower()))
+        return None if value is None else kind.model_validate_json(value)
+
+    def save(self, connection: Connection, value: BaseModel) -> None:
+        """Replace one of them."""
+        table = self.history.sql
+        name = type(value).__name__.lower()
+        connection.execute(table.delete().where(table.c.name == name))
+        connection.execute(table.insert().values(name=name, value=value.model_dump_json().encode()))
 
     def upgrade(self, connection: Connection) -> None:
         """Add the column that the tables of 0.11.0 lack. A worker of that release ignores it, and leaves it null."""

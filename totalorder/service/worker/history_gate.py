@@ -20,7 +20,6 @@ from totalorder.service.history.agreement import Mismatch
 from totalorder.service.history.disputes import Loss
 from totalorder.service.history.records import Failure, Origin, State, Topics
 from totalorder.service.history.sums import Keys, Run
-from totalorder.service.worker import start
 from totalorder.service.worker.database import Database
 from totalorder.service.worker.history_log import History
 from totalorder.service.worker.start import FROM_BACKUP, Start
@@ -94,9 +93,9 @@ class HistoryGate:
         """Complete a new database, and return its last event."""
         database = self._database
         with database.engine.begin() as connection:
-            if start.load(connection, database.own, Origin) is None:
-                start.save(connection, database.own, begun.origin)
-                start.save(connection, database.own, begun.topics)
+            if database.own.load(connection, Origin) is None:
+                database.own.save(connection, begun.origin)
+                database.own.save(connection, begun.topics)
             total = database.counter(connection, DIGEST)
             masked = database.counter(connection, LAST_EVENT)
         if not masked or not self._settings.digests:
@@ -270,7 +269,7 @@ class HistoryGate:
         with self._history.changed:
             view = self._agreement.view()
         with suppress(SQLAlchemyError, OSError), self._database.engine.begin() as connection:
-            start.save(connection, self._database.own, view)
+            self._database.own.save(connection, view)
             self._saved_offset = view.offset
 
 

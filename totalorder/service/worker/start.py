@@ -1,13 +1,11 @@
-"""What a database keeps of the history, and the checks of one that has applied no event yet."""
+"""Finds where a database comes from, and checks one that has applied no event yet."""
 
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
-from pydantic import BaseModel
 from sqlalchemy import Connection, func, inspect, select
 
 from totalorder.errors import StateError
 from totalorder.service.batches.program import Program
-from totalorder.service.bookkeeping.own_tables import OwnTables
 from totalorder.service.bookkeeping.wholeness import COPY_WHOLE
 from totalorder.service.comparison.hashes import Selection, Summary
 from totalorder.service.comparison.snapshot import chunks_of
@@ -16,7 +14,6 @@ from totalorder.service.history.records import Origin, Status, Topics
 from totalorder.service.rows.catalog import SchemaBehind
 from totalorder.service.worker.database import Database
 
-Value = TypeVar("Value", bound=BaseModel)
 FROM_BACKUP = "Start it from a backup of another replica (docs/operations/replicas.md#add-a-replica)"
 _FIRST = "the first event"
 _NO_ROWS = 0
@@ -29,25 +26,10 @@ class Start(NamedTuple):
     topics: Topics
 
 
-def load(connection: Connection, own: OwnTables, kind: type[Value]) -> Value | None:
-    """Return the database's Origin, Topics or View."""
-    columns = own.history.sql.c
-    value = connection.scalar(select(columns.value).where(columns.name == kind.__name__.lower()))
-    return None if value is None else kind.model_validate_json(value)
-
-
-def save(connection: Connection, own: OwnTables, value: BaseModel) -> None:
-    """Replace one of them."""
-    table = own.history.sql
-    name = type(value).__name__.lower()
-    connection.execute(table.delete().where(table.c.name == name))
-    connection.execute(table.insert().values(name=name, value=value.model_dump_json().encode()))
-
-
 def start_of(connection: Connection, program: Program, database: Database, known: list[Status], now_ms: int) -> Start:
     """Return a database's start. `known` has the history's statuses. Raises StateError if a new one would differ."""
-    origin = load(connection, database.own, Origin)
-    topics = load(connection, database.own, Topics)
+    origin = database.own.load(connection, Origin)
+    topics = database.own.load(connection, Topics)
     if origin is not None and topics is not None:
         return Start(origin, topics)
 

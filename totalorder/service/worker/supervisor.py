@@ -272,7 +272,7 @@ class Worker:
     def _read_history(self) -> History:
         if self._history is None:
             with self._database.engine.connect() as connection:
-                view = start.load(connection, self._database.own, View) or View()
+                view = self._database.own.load(connection, View) or View()
             needed = [*self._program.handlers, *filter(None, [self._settings.own_topic])]
             self._history = History(self._settings, needed, view)
         self._history.await_end(self._stopping.is_set)
@@ -294,7 +294,7 @@ class Worker:
 
         def stored_topics() -> list[str] | None:
             with self._database.engine.connect() as connection:
-                stored = start.load(connection, self._database.own, Topics)
+                stored = self._database.own.load(connection, Topics)
             return None if stored is None else self._settings.subscribed(stored)
 
         def verify() -> None:
