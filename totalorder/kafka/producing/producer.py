@@ -246,7 +246,7 @@ class BatchProducer:
         )
         failed = {
             each.partition_error_code: topic.name
-            for topic in response.resultsby_topic_v3_and_below
+            for topic in response.results_by_topic_v3_and_below
             for each in topic.results_by_partition
             if each.partition_error_code
         }
