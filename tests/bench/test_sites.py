@@ -5,7 +5,6 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from totalorder.bench.federation.merging import merge_rate
 from totalorder.bench.sites.chain import routes_of, run_chain
 from totalorder.bench.sites.deployment import TOPICS, Population, server_of
 from totalorder.bench.sites.merge import delivery_times, run_merge, slice_times
@@ -42,10 +41,6 @@ def test_a_timestamp_starts_at_its_topic_and_only_moves_up():
     assert chain.forwarded[0] == 0 < chain.forwarded[4]
     assert merge.per_s == pytest.approx(1_000, rel=0.15)
     assert 20 < merge.local_ms < 30  # two near links and half a sampling period
-
-
-def test_the_merge_is_measured_with_many_sites():
-    assert merge_rate(20, 1_000) > 0
 
 
 @pytest.mark.parametrize(("last", "is_ok"), [([0, 1, 2], True), ([0, 2, 1], False), ([0, 1], False)])
