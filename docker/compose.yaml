@@ -5,7 +5,7 @@
 name: totalorder
 
 x-broker: &broker
-  image: apache/kafka:4.1.1
+  image: apache/kafka:4.4.0
   healthcheck:
     test: ["CMD-SHELL", "/opt/kafka/bin/kafka-broker-api-versions.sh --bootstrap-server localhost:19092 > /dev/null"]
     interval: 10s

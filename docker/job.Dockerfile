@@ -1,8 +1,8 @@
 # The sequencer job, and every other command of totalorder: docker build -f docker/job.Dockerfile -t totalorder .
-FROM python:3.12-slim-bookworm
+FROM python:3.14-slim-trixie
 
 RUN apt-get update \
-    && apt-get install -y --no-install-recommends gcc libc6-dev openjdk-17-jre-headless tini \
+    && apt-get install -y --no-install-recommends gcc libc6-dev openjdk-25-jre-headless tini \
     && rm -rf /var/lib/apt/lists/*
 
 WORKDIR /opt/totalorder

@@ -8,8 +8,8 @@ spec:
   type: Python
   pythonVersion: "3"
   mode: cluster
-  sparkVersion: 4.2.1
-  # A Spark image with Python 3.11 or later, totalorder[spark], and a copy of streaming/job.py.
+  sparkVersion: 4.3.0
+  # A Spark image with Python 3.14, totalorder[spark], and a copy of streaming/job.py.
   image: registry.example.com/spark-totalorder:0.12.0
   mainApplicationFile: local:///opt/totalorder/job.py
   arguments:

@@ -31,14 +31,14 @@ ROOTS = {
         ("org.apache.spark", "spark-sql-kafka-0-10_2.13", "4.3.0"),
     ],
     "broker": [
-        ("org.apache.kafka", "kafka_2.13", "4.1.1"),
+        ("org.apache.kafka", "kafka_2.13", "4.4.0"),
         # Kafka logs through slf4j 1.7. The binding's version must match the log4j-core that Kafka depends on.
         ("org.apache.logging.log4j", "log4j-slf4j-impl", "2.24.3"),
     ],
     "fastfs": [("com.globalmentor", "hadoop-bare-naked-local-fs", "0.1.0")],
     "connect": [
-        ("org.apache.kafka", "connect-runtime", "4.3.1"),
-        ("org.apache.kafka", "connect-json", "4.3.1"),
+        ("org.apache.kafka", "connect-runtime", "4.4.0"),
+        ("org.apache.kafka", "connect-json", "4.4.0"),
         ("org.slf4j", "slf4j-simple", "1.7.36"),
     ],
     "debezium-3.4": [("io.debezium", "debezium-connector-postgres", "3.4.3.Final")],

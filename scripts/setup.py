@@ -1,7 +1,7 @@
 """Installs what the make targets need: `.venv` from constraints.txt, a C compiler, Java and the jars.
 
-`make` runs this script, which uses only the standard library. It needs Python 3.11 or newer, and network access the
-first time. A stamp file in .venv lets later runs finish at once if nothing has changed.
+`make` runs this script, which uses only the standard library. It needs the Python in .python-version, and network
+access the first time. A stamp file in .venv lets later runs finish at once if nothing has changed.
 """
 
 import hashlib
@@ -24,9 +24,8 @@ STAMP = VENV / "set-up.stamp"
 CONSTRAINTS = ROOT / "constraints.txt"
 INPUTS = (ROOT / "pyproject.toml", CONSTRAINTS)
 SPARK_PACKAGES = ("pyspark", "py4j")
-OLDEST_PYTHON = (3, 11)
-NEWER_NAMES = ("python3.13", "python3.12", "python3.11")
-JAVA_PACKAGES = ("openjdk-17-jre-headless", "openjdk-21-jre-headless")
+PYTHON = (ROOT / ".python-version").read_text().strip()
+JAVA_PACKAGES = ("openjdk-25-jre-headless", "temurin-25-jre")
 PROGRAMS = ROOT / ".cache" / "programs"
 CHECKERS = ("kubernetes-helm=4.2.0", "prometheus=2.34.0")
 NPM_PACKAGES = ROOT / "scripts" / "npm-packages.txt"
@@ -69,16 +68,14 @@ def fail(text: str) -> NoReturn:
 
 
 def use_a_python_that_fits() -> None:
-    """Restarts the script with a newer Python from PATH if the current one is too old."""
-    if sys.version_info >= OLDEST_PYTHON:
+    """Restarts the script with the Python that the pinned packages are built for, if this is another one."""
+    if platform.python_version().startswith(f"{PYTHON}."):
         return
-    for name in NEWER_NAMES:
-        newer = shutil.which(name)
-        if newer:
-            os.execv(newer, [newer, *sys.argv])
+    if found := shutil.which(f"python{PYTHON}"):
+        os.execv(found, [found, *sys.argv])
     fail(
-        f"Python {platform.python_version()} is too old. Install Python 3.11 or newer, "
-        "or select one that is not on PATH: make PYTHON=/path/to/python3"
+        f"a checkout needs Python {PYTHON}, but this is {platform.python_version()}. Install it, "
+        f"or select one that is not on PATH: make PYTHON=/path/to/python{PYTHON}"
     )
 
 
@@ -176,8 +173,8 @@ def fingerprint() -> str:
 
 
 def runs(python: Path) -> bool:
-    """Returns whether this Python runs, is new enough and has pip. This detects an incomplete or moved .venv."""
-    command = [str(python), "-c", f"import pip, sys; sys.exit(sys.version_info < {OLDEST_PYTHON})"]
+    """Returns whether this Python runs, fits and has pip. This detects an incomplete, moved or outdated .venv."""
+    command = [str(python), "-c", f"import pip, sys; sys.exit(not sys.version.startswith('{PYTHON}.'))"]
     return python.exists() and subprocess.run(command, capture_output=True, check=False).returncode == 0
 
 
@@ -186,7 +183,7 @@ def make_venv() -> None:
     if VENV.exists():
         shutil.rmtree(VENV)
     if not has_ensurepip():
-        name = f"python{sys.version_info[0]}.{sys.version_info[1]}-venv"
+        name = f"python{PYTHON}-venv"
         if not apt_install((name, "python3-venv")):
             fail(f"this Python cannot create virtual environments; install its venv module (Debian, Ubuntu: {name})")
     subprocess.run([sys.executable, "-m", "venv", str(VENV)], check=True)
@@ -217,7 +214,7 @@ def ensure_compiler() -> None:
     if not compiles("stdlib.h"):
         apt_install(("gcc libc6-dev",))
     if not compiles("Python.h"):
-        apt_install((f"python{sys.version_info[0]}.{sys.version_info[1]}-dev",))
+        apt_install((f"python{PYTHON}-dev",))
 
 
 def compiles(header: str) -> bool:
@@ -258,7 +255,7 @@ def compile_modules() -> None:
 
 
 def ensure_java() -> None:
-    """Finds Java 17 or 21, or installs it if that is possible without a prompt."""
+    """Finds Java 25, or installs it if that is possible without a prompt."""
     from totalorder.errors import EnvironmentProblem
     from totalorder.local.java import find_java
 

@@ -5,10 +5,9 @@ Spark nor a Kafka client.
 """
 
 import sys
-import warnings
 from collections.abc import Callable
 from functools import cache
-from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from importlib.machinery import PathFinder
 from types import ModuleType
 
 from totalorder import _native
@@ -23,33 +22,6 @@ _OF_EXTRAS = {
 }
 """Names that need an extra or load a Kafka client. `from totalorder import *` leaves them out."""
 
-
-class _QuietKafka(SourceFileLoader):
-    """Imports kafka-python, whichever module needs it first, without the warnings about its use of `read_text`.
-
-    Its filter lasts for that import only. `catch_warnings` would also undo other threads' changes to the filters.
-    """
-
-    @classmethod
-    def find_spec(cls, name: str, *_: object) -> ModuleSpec | None:
-        spec = PathFinder.find_spec(name) if name == "kafka" else None
-        if spec is None or not isinstance(spec.loader, SourceFileLoader):
-            return None
-        spec.loader = cls(name, spec.loader.path)
-        return spec
-
-    def exec_module(self, module: ModuleType) -> None:
-        warnings.filterwarnings("ignore", "(open|read)_text is deprecated[.] Use files", DeprecationWarning)
-        added = warnings.filters[0]
-        try:
-            super().exec_module(module)
-        finally:
-            if added in warnings.filters:
-                warnings.filters.remove(added)  # type: ignore[attr-defined]
-
-
-if sys.version_info < (3, 13) and PathFinder in sys.meta_path:  # Later versions have withdrawn the deprecation.
-    sys.meta_path.insert(sys.meta_path.index(PathFinder), _QuietKafka)
 if PathFinder in sys.meta_path:
     sys.meta_path.insert(sys.meta_path.index(PathFinder), _native.BuildFinder)
 

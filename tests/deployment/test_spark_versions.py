@@ -31,7 +31,7 @@ def sequence(domain, checkpoint, *more):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("version", ["4.0.1", "4.1.1", "4.2.0", "4.3.0"])
+@pytest.mark.parametrize("version", ["4.0.1", "4.1.1", "4.2.0", "4.2.1"])
 def test_a_killed_sequencer_lineage_the_audits_and_the_source(version, domain, tmp_path, monkeypatch):
     submit = (sparks.select(version, monkeypatch), "--master", "local[2]", "--driver-java-options", SHORT_RUN)
     monkeypatch.chdir(tmp_path)

@@ -88,20 +88,20 @@ def test_where_there_is_no_apt_nothing_is_installed(
     setup: ModuleType, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
-    assert setup.apt_install(("openjdk-17-jre-headless",)) is False
+    assert setup.apt_install(("openjdk-25-jre-headless",)) is False
 
 
 def test_the_first_package_that_there_is_is_installed(
     setup: ModuleType, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     apt = tmp_path / "apt-get"
-    apt.write_text(f'#!/bin/sh\necho "$@" >> {tmp_path}/asked\ncase "$*" in *openjdk-17*) exit 100;; esac\n')
+    apt.write_text(f'#!/bin/sh\necho "$@" >> {tmp_path}/asked\ncase "$*" in *openjdk-25*) exit 100;; esac\n')
     apt.chmod(0o755)
     monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
     monkeypatch.setattr(setup.os, "geteuid", lambda: 0)
-    assert setup.apt_install(("openjdk-17-jre-headless", "openjdk-21-jre-headless")) is True
+    assert setup.apt_install(("openjdk-25-jre-headless", "temurin-25-jre")) is True
     asked = (tmp_path / "asked").read_text().splitlines()
-    assert [line.split()[-1] for line in asked] == ["-q", "openjdk-17-jre-headless", "openjdk-21-jre-headless"]
+    assert [line.split()[-1] for line in asked] == ["-q", "openjdk-25-jre-headless", "temurin-25-jre"]
 
 
 def test_setup_without_java_and_apt_prints_an_install_hint(setup: ModuleType, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -109,11 +109,11 @@ def test_setup_without_java_and_apt_prints_an_install_hint(setup: ModuleType, mo
     from totalorder.local import java
 
     def none_found() -> None:
-        raise EnvironmentProblem("No Java 17 or 21 found", remedy="Install Java 17 or 21.")
+        raise EnvironmentProblem("No Java 25 found", remedy="Install Java 25.")
 
     monkeypatch.setattr(java, "find_java", none_found)
     monkeypatch.setattr(setup, "apt_install", lambda _names: False)
-    with pytest.raises(SystemExit, match=r"set-up: Install Java 17 or 21\."):
+    with pytest.raises(SystemExit, match=r"set-up: Install Java 25\."):
         setup.ensure_java()
 
 

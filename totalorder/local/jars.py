@@ -29,7 +29,7 @@ from xml.sax.saxutils import quoteattr
 from totalorder.common.extras import missing_extra
 from totalorder.common.user_input import expand_home, user_path
 from totalorder.errors import EnvironmentProblem
-from totalorder.local.java import find_java
+from totalorder.local.java import CURRENT, OLDER, JavaHome, find_java
 
 _SPARK_SETS = ("spark", "spark-4.0", "spark-4.1", "spark-4.3")
 JAR_SETS = (*_SPARK_SETS, "broker", "fastfs", "connect", "debezium-3.4", "debezium-3.7")
@@ -176,6 +176,11 @@ def spark_home() -> Path:
     )
 
 
+def spark_java() -> JavaHome:
+    """Returns a Java on which this Python's pyspark runs. Raises EnvironmentProblem if there is none."""
+    return find_java(OLDER if (pyspark_version() or "").startswith(("4.0.", "4.1.")) else CURRENT)
+
+
 def _for_installed_spark(jar_set: str) -> str:
     release = ".".join((pyspark_version() or "").split(".")[:2])
     return f"{jar_set}-{release}" if f"{jar_set}-{release}" in JAR_SETS else jar_set
@@ -291,7 +296,7 @@ def run_ivy(
     Dependencies are included only with `transitive`. After three failed attempts, raises EnvironmentProblem with the
     end of Ivy's output. `home` is Ivy's cache, which keeps whatever a failed attempt downloaded.
     """
-    java = find_java()
+    java = find_java(OLDER + CURRENT)  # A managed platform brings its own.
     ivy = _ivy_jar()
     home.mkdir(parents=True, exist_ok=True)
     (home / "settings.xml").write_text(_settings_xml(home / "cache", transitive=transitive), encoding="utf-8")

@@ -1,4 +1,4 @@
-"""Finds a supported Java. totalorder runs Spark 4 and Kafka 4.1 only on Java 17 and 21."""
+"""Finds a supported Java."""
 
 import os
 import re
@@ -10,7 +10,9 @@ from pathlib import Path
 
 from totalorder.errors import EnvironmentProblem
 
-SUPPORTED_VERSIONS = (17, 21)
+CURRENT = (25,)
+OLDER = (17, 21)
+"""For the Spark before 4.2 that managed platforms supply, which does not start on Java 25."""
 QUICK_COMPILER = "-XX:TieredStopAtLevel=1 -XX:ReservedCodeCacheSize=240m"
 SHORT_RUN = f"{QUICK_COMPILER} -XX:+UseSerialGC"
 """JVM options for short runs. Compiling less halves the CPU time of the first minutes. The code cache keeps its usual
@@ -20,8 +22,8 @@ OPTIONS = ("JAVA_TOOL_OPTIONS", "JDK_JAVA_OPTIONS", "_JAVA_OPTIONS")
 """Environment variables from which every JVM takes options."""
 _PROBE_TIMEOUT_S = 30
 _REMEDY = (
-    "Install Java 17 or 21 (Debian, Ubuntu: apt-get install openjdk-17-jre-headless; Fedora: dnf install "
-    "java-21-openjdk-headless; macOS: brew install openjdk@21) and point JAVA_HOME or PATH to it"
+    "Install Java {0} (Debian, Ubuntu: apt-get install openjdk-{0}-jre-headless; Fedora: dnf install "
+    "java-{0}-openjdk-headless; macOS: brew install openjdk@{0}) and point JAVA_HOME or PATH to it."
 )
 
 
@@ -38,19 +40,20 @@ class JavaHome:
         return self.path / "bin" / "java"
 
 
-def find_java() -> JavaHome:
-    """Returns the first Java 17 or 21 in JAVA_HOME, PATH or the system's usual locations.
+def find_java(versions: tuple[int, ...] = CURRENT) -> JavaHome:
+    """Returns the first Java of one of these versions in JAVA_HOME, PATH or the system's usual locations.
 
     Raises EnvironmentProblem, which lists what was found instead.
     """
     refused = []
-    for source, executable in _candidates():
+    for source, executable in _candidates(versions):
         found = _probe(executable)
-        if found is not None and found.version in SUPPORTED_VERSIONS:
+        if found is not None and found.version in versions:
             return found
         refused.append(f"{source} has {f'Java {found.version}' if found else 'no Java that runs'} ({executable})")
     seen = "; ".join(refused) or "neither JAVA_HOME nor PATH leads to one"
-    raise EnvironmentProblem(f"No Java 17 or 21 found: {seen}", remedy=f"{_REMEDY}.{_given_options()}")
+    wanted = " or ".join(map(str, versions))
+    raise EnvironmentProblem(f"No Java {wanted} found: {seen}", remedy=_REMEDY.format(max(versions)) + _given_options())
 
 
 def _given_options() -> str:
@@ -59,12 +62,12 @@ def _given_options() -> str:
     return f" Or unset these options, which apply to every JVM: {given}" if given else ""
 
 
-def _candidates() -> Iterator[tuple[str, Path]]:
+def _candidates(versions: tuple[int, ...]) -> Iterator[tuple[str, Path]]:
     if home := os.environ.get("JAVA_HOME"):
         yield "JAVA_HOME", Path(home) / "bin" / "java"
     if on_path := shutil.which("java"):
         yield "PATH", Path(on_path)
-    for version in SUPPORTED_VERSIONS:
+    for version in versions:
         for folder, pattern in _usual_places(version):
             for executable in sorted(Path(folder).glob(pattern)):
                 yield folder, executable

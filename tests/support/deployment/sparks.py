@@ -8,6 +8,7 @@ import sys
 from pathlib import Path
 
 from totalorder.local.jars import cache_dir
+from totalorder.local.java import OLDER, find_java
 
 _BYTECODE = Path(__file__).parents[3] / "scripts/bytecode.py"
 DELTA = ("delta-spark==4.4.0", "importlib_metadata==8.7.1", "zipp==3.23.0")
@@ -42,4 +43,6 @@ def select(version: str, monkeypatch) -> Path:
     folder = installed(version)
     monkeypatch.setenv("PYTHONPATH", str(folder))
     monkeypatch.setenv("SPARK_HOME", str(folder / "pyspark"))
+    if version.startswith(("4.0.", "4.1.")):
+        monkeypatch.setenv("JAVA_HOME", str(find_java(OLDER).path))
     return folder / "pyspark/bin/spark-submit"

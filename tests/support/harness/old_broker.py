@@ -6,7 +6,7 @@ from contextlib import ExitStack, contextmanager
 from totalorder.kafka.kafka_python import clients
 from totalorder.local.broker import HOST, free_port
 from totalorder.local.jars import cache_dir, run_ivy
-from totalorder.local.java import SHORT_RUN, find_java
+from totalorder.local.java import OLDER, SHORT_RUN, find_java
 
 _SETTINGS = """
 auto.create.topics.enable=false
@@ -26,7 +26,7 @@ def old_broker(release, directory):
     home = cache_dir() / f"kafka-{release}"
     if not (home / "jars").exists():
         run_ivy([("org.apache.kafka", "kafka_2.13", release)], home / "jars", home=home / "ivy", transitive=True)
-    java = [find_java().executable, "-Xmx512m", *SHORT_RUN.split(), "-Dzookeeper.admin.enableServer=false"]
+    java = [find_java(OLDER).executable, "-Xmx512m", *SHORT_RUN.split(), "-Dzookeeper.admin.enableServer=false"]
     keeper_port = free_port()
     address = f"{HOST}:{free_port(besides=keeper_port)}"
     settings = {

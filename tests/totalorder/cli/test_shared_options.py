@@ -118,7 +118,7 @@ def test_the_jar_variables_start_in_the_home_directory(home, monkeypatch):
     commands = []
     monkeypatch.setenv("TOTALORDER_IVY_SETTINGS", "~/ivy.xml")
     monkeypatch.setattr("totalorder.local.jars._run_watched", lambda command, _: commands.append(command) or (0, []))
-    monkeypatch.setattr("totalorder.local.jars.find_java", lambda: SimpleNamespace(executable="java"))
+    monkeypatch.setattr("totalorder.local.jars.find_java", lambda _versions: SimpleNamespace(executable="java"))
     run_ivy([], home, home=home / "ivy")
     assert str(home / "ivy.xml") in commands[0]
 

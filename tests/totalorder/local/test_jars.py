@@ -91,7 +91,7 @@ def test_an_ivy_failure_includes_its_last_output(tmp_path: Path, monkeypatch: py
     java.parent.mkdir(parents=True)
     java.write_text("#!/bin/sh\necho 'Server access error: no route'\nexit 1\n")
     java.chmod(0o755)
-    monkeypatch.setattr(jars, "find_java", lambda: JavaHome(path=tmp_path / "java", version=17))
+    monkeypatch.setattr(jars, "find_java", lambda _versions: JavaHome(path=tmp_path / "java", version=17))
     monkeypatch.setattr(jars, "_ivy_jar", lambda: tmp_path / "ivy.jar")
     with pytest.raises(EnvironmentProblem, match=r"no route(?s:.*)needs access to the public Maven"):
         jars.run_ivy([("org.example", "good", "1.0")], tmp_path / "into", home=tmp_path / "home")

@@ -30,8 +30,8 @@ from totalorder.jobs.spark.supplied import apply as apply
 from totalorder.jobs.spark.worker_errors import text_of
 from totalorder.kafka.config import aws_region
 from totalorder.local.class_archives import archive_options
-from totalorder.local.jars import jar_paths, temporary_dir
-from totalorder.local.java import QUICK_COMPILER, find_java
+from totalorder.local.jars import jar_paths, temporary_dir, spark_java
+from totalorder.local.java import QUICK_COMPILER
 from totalorder.local.spark_versions import connect_refused, spark_version
 
 KEPT_PROGRESS = 128
@@ -161,7 +161,7 @@ def _joined(settings: Settings) -> SparkSession:
 def _launched(settings: Settings, inherited_fd: int | None, stopping: threading.Event) -> SparkSession:
     """Starts a JVM and creates the session in it."""
     prepare(settings.master, settings.spark)
-    os.environ["JAVA_HOME"] = str(find_java().path)
+    os.environ["JAVA_HOME"] = str(spark_java().path)
     scratch = Scratch(temporary_dir())
     conf, last_lines = _conf(settings, scratch.path), deque[str](maxlen=_LAST_LINES)
     conf.set(_JAVA_OPTIONS, " ".join((*map(_quoted, archive_options("spark")), conf.get(_JAVA_OPTIONS, ""))))

@@ -60,13 +60,13 @@ def test_a_half_written_line_is_read_when_it_is_complete(tmp_path):
 @pytest.mark.slow
 def test_without_java_the_demo_shows_the_group(monkeypatch):
     def no_java():
-        raise EnvironmentProblem("No Java 17 or 21 found")
+        raise EnvironmentProblem("No Java 25 found")
 
     monkeypatch.setattr(broker, "find_java", no_java)
     screen = console()
     run_demo(console=screen)
     text = screen.file.getvalue()
-    assert "No Java 17 or 21 found" in text
+    assert "No Java 25 found" in text
     assert re.search(r"[A-H]3\*", text), "the split makes some events late"
     assert "Kafka |" not in text
     assert "PASSED: every member delivered every event. The gateway was not tested." in text
