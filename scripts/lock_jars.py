@@ -33,7 +33,7 @@ ROOTS = {
     "broker": [
         ("org.apache.kafka", "kafka_2.13", "4.4.0"),
         # Kafka logs through slf4j 1.7. The binding's version must match the log4j-core that Kafka depends on.
-        ("org.apache.logging.log4j", "log4j-slf4j-impl", "2.24.3"),
+        ("org.apache.logging.log4j", "log4j-slf4j-impl", "2.25.5"),
     ],
     "fastfs": [("com.globalmentor", "hadoop-bare-naked-local-fs", "0.1.0")],
     "connect": [
