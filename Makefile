@@ -178,7 +178,7 @@ typecheck: links
 
 # Feeds malformed input to every decoder. The tests include a short run.
 fuzz: setup
-	@if [ "$(ENGINE)" = atheris ]; then $(VENV)/python -m pip install --quiet atheris==3.0.0 || exit 1; fi
+	@if [ "$(ENGINE)" = atheris ]; then $(VENV)/python -m pip install --quiet atheris==3.1.0 || exit 1; fi
 	@$(VENV)/python scripts/fuzz.py --seconds $(SECONDS) --seed $(or $(SEED),1) --only "$(ONLY)" --engine $(ENGINE)
 
 # Compares the compiled decoder with its Python source, under AddressSanitizer.

@@ -39,7 +39,7 @@ def verdict(output: str) -> tuple[int, str]:
     """Returns the exit code and the report for pip-audit's JSON output."""
     try:
         packages = json.loads(output)["dependencies"]
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         return 2, "audit-deps: the advisory database is unreachable, so nothing was audited"
     skipped = [package["name"] for package in packages if "skip_reason" in package]
     if len(skipped) == len(packages):

@@ -25,7 +25,7 @@ def add_bytecode(archive: Path) -> None:
     with tempfile.TemporaryDirectory(dir=archive.parent) as folder:
         copy, compiled = Path(shutil.copy(archive, folder)), str(Path(folder) / "compiled")
         with ZipFile(copy, "a") as packed:
-            names = set(packed.namelist())
+            names = {name for name in packed.namelist() if "/tests/" not in name}
             for name in sorted(name for name in names if name.endswith(".py") and f"{name}c" not in names):
                 source, mode = packed.extract(name, folder), py_compile.PycInvalidationMode.UNCHECKED_HASH
                 if py_compile.compile(source, compiled, str(archive / name), invalidation_mode=mode, quiet=2):

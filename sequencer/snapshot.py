@@ -178,7 +178,7 @@ class SnapshotAssembler:
                 _number(headers[name]) for name in ("incarnation", "batch", "shard", "part", "parts")
             )
             digest = headers["digest"].decode("ascii")
-        except (KeyError, ValueError):
+        except KeyError, ValueError:
             raise self._error("its part headers are missing or malformed") from None
         if (incarnation, batch) != (self.mark.incarnation, self.mark.batch):
             return

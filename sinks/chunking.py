@@ -5,15 +5,12 @@ running out of memory.
 """
 
 from collections.abc import Callable, Iterable, Iterator
-from typing import TypeVar
 
 import numpy as np
 import numpy.typing as npt
 
 AT_ONCE_BYTES = 64_000_000
 """The maximum size of one collect or append. A single item that is larger is handled on its own."""
-
-T = TypeVar("T")
 
 
 def runs(sizes: npt.NDArray[np.int64], max_bytes: int) -> Iterator[tuple[int, int]]:
@@ -27,7 +24,7 @@ def runs(sizes: npt.NDArray[np.int64], max_bytes: int) -> Iterator[tuple[int, in
         first = end
 
 
-def chunks(items: Iterable[T], size: Callable[[T], int], max_bytes: int) -> Iterator[list[T]]:
+def chunks[T](items: Iterable[T], size: Callable[[T], int], max_bytes: int) -> Iterator[list[T]]:
     """Groups items into chunks. A chunk ends with the item that brings its size to `max_bytes`."""
     chunk: list[T] = []
     held = 0

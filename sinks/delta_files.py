@@ -25,7 +25,7 @@ def open_log(root: str, name: str) -> DeltaTable | None:
         return None
     try:
         return DeltaTable(f"{root.rstrip('/')}/{name}")
-    except (DeltaError, OSError, ValueError):
+    except DeltaError, OSError, ValueError:
         return None
 
 
@@ -42,7 +42,7 @@ def data_files(root: str, name: str) -> DataFiles | None:
             return None
         paths = table.get_add_actions().column("path").to_pylist()
         columns = tuple(field.name for field in table.schema().fields)
-    except (DeltaError, OSError, ValueError):
+    except DeltaError, OSError, ValueError:
         return None
 
     if any("%" in path or ":" in path for path in paths):  # Such a path is a URI, as in a shallow clone.

@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import datetime
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import structlog
 from py4j.protocol import Py4JError
@@ -61,8 +61,6 @@ from totalorder.sinks.session import QUICK, end_session, start_delta_session
 from totalorder.sinks.settings import LineageSettings
 from totalorder.sinks.tables import LineageTables, Stopped
 from totalorder.sinks.writer import LineageWriter, RowCounts
-
-T = TypeVar("T")
 
 READY = "lineage ready"
 """The log event that reports that the query is running."""
@@ -242,7 +240,7 @@ class Lineage:
             self._history.check(log)
             self._damage.refresh(log)
 
-    def _retried(self, ask: Callable[[], T]) -> T:
+    def _retried[T](self, ask: Callable[[], T]) -> T:
         return retry_until(ask, OUTAGE_S, self._stopping)
 
     def _session(self, inherited_fd: int | None, facts: Mapping[str, TopicFacts]) -> SparkSession:

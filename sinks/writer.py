@@ -7,7 +7,7 @@ so every listed batch is complete. Events left by a crash between the two are co
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import chain
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -31,7 +31,6 @@ CHANGE = ("g", "subscriber", "kind", "topics", "min_subscriptions")
 """The columns of `subscriptions` that determine the sequencing groups."""
 Turn = tuple[Interval, int | None]
 """An interval with its end position, or with None when it starts."""
-T = TypeVar("T")
 
 ReadEvents = Callable[[pa.Table], Iterable[pa.Table]]
 """Fills in the columns that come from the event records, and returns the rows in chunks that fit in memory."""
@@ -365,7 +364,7 @@ class LineageWriter:
         return bool(receipts.index.min() <= known)
 
 
-def _peeked(items: Iterator[T], size: Callable[[T], int]) -> tuple[Iterator[T], bool]:
+def _peeked[T](items: Iterator[T], size: Callable[[T], int]) -> tuple[Iterator[T], bool]:
     """Returns the same items, and whether their rows are large enough for the executors."""
     first = next(chunking.chunks(items, size, plan.BULK_BYTES), [])
     return chain(first, items), sum(map(size, first)) >= plan.BULK_BYTES

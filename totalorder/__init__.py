@@ -8,7 +8,6 @@ import sys
 from collections.abc import Callable
 from functools import cache
 from importlib.machinery import PathFinder
-from types import ModuleType
 
 from totalorder import _native
 

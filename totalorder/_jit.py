@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from contextlib import suppress
 from importlib.util import find_spec
-from typing import Any, ParamSpec, TypeVar, cast
+from typing import Any, cast
 
 from totalorder.errors import EnvironmentProblem
 
@@ -11,11 +11,8 @@ if _HAS_NUMBA := find_spec("numba") is not None:
     import numba
     from numba.core.errors import NumbaError
 
-P = ParamSpec("P")
-R = TypeVar("R")
 
-
-def compiled(function: Callable[P, R], **options: Any) -> Callable[P, R]:
+def compiled[**P, R](function: Callable[P, R], **options: Any) -> Callable[P, R]:
     """Like `numba.njit(cache=True)`, but it replaces damaged cache files, and also works if it cannot write any.
 
     Without numba, the function runs as Python. That suffices for `totalorder.testing`, and the jobs require numba.
@@ -34,7 +31,7 @@ def compiled(function: Callable[P, R], **options: Any) -> Callable[P, R]:
         for _ in range(2):
             try:
                 return load(signature)
-            except (NumbaError, EnvironmentProblem):  # The latter is from a kernel that this one calls.
+            except NumbaError, EnvironmentProblem:  # The latter is from a kernel that this one calls.
                 raise
             except Exception as error:  # Unpickling a damaged file can raise anything.
                 failure = error

@@ -12,7 +12,7 @@ from contextlib import suppress
 from datetime import date
 from difflib import get_close_matches
 from pathlib import Path
-from typing import Annotated, Any, ClassVar, Literal, TypeVar, get_args
+from typing import Annotated, Any, ClassVar, Literal, get_args
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError, ValidationInfo, field_validator, model_validator
 from pydantic_settings import (
@@ -367,9 +367,6 @@ class Settings(BaseSettings):
         return re.fullmatch(self.topic_pattern, topic) is not None
 
 
-S = TypeVar("S", bound=BaseSettings)
-
-
 def load_settings(
     config: Path | None = None, flags: Mapping[str, Any] | None = None, *, command: str = "sequence"
 ) -> Settings:
@@ -389,7 +386,7 @@ def load_settings(
     return load(Settings, config, flags or {}, command=command)
 
 
-def load(model: type[S], config: Path | None, flags: Mapping[str, Any], *, command: str) -> S:
+def load[S: BaseSettings](model: type[S], config: Path | None, flags: Mapping[str, Any], *, command: str) -> S:
     """Loads any settings model from a TOML file, the environment and flags. Later sources override earlier ones.
 
     Args:
@@ -462,7 +459,7 @@ def _over_properties(values: Mapping[str, Any]) -> dict[str, Any]:
     return {**servers, **values, "kafka_config": str(path), "kafka": {**found.kafka, **kafka}}
 
 
-def _reading(model: type[S], *, environment: bool, table: Mapping[str, Any]) -> type[S]:
+def _reading[S: BaseSettings](model: type[S], *, environment: bool, table: Mapping[str, Any]) -> type[S]:
     """Returns a subclass of the model that reads, in order of precedence: arguments, the environment, `table`."""
 
     class Read(model):  # type: ignore[valid-type, misc]
@@ -522,7 +519,7 @@ def _stripped(value: object) -> object:
     return value.strip() if isinstance(value, str) else value
 
 
-def _checked(
+def _checked[S: BaseSettings](
     model: type[S],
     values: Mapping[str, Any],
     origin: Callable[[tuple[str, ...]], str] = ".".join,

@@ -6,11 +6,9 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from totalorder.subscriber.validation import check_choice
-
-T = TypeVar("T")
 
 
 class Size(StrEnum):
@@ -20,7 +18,7 @@ class Size(StrEnum):
     QUICK = "quick"
     FULL = "full"
 
-    def pick(self, *, smoke: T, quick: T, full: T) -> T:
+    def pick[T](self, *, smoke: T, quick: T, full: T) -> T:
         """Returns the argument that matches this size."""
         return {Size.SMOKE: smoke, Size.QUICK: quick, Size.FULL: full}[self]
 

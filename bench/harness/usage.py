@@ -6,20 +6,19 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from pathlib import Path
 from statistics import median_high
-from typing import Any, TypeVar
+from typing import Any
 
 _TICKS = os.sysconf("SC_CLK_TCK")
-T = TypeVar("T")
 
 
-def timed(work: Callable[[], T]) -> tuple[T, float]:
+def timed[T](work: Callable[[], T]) -> tuple[T, float]:
     """Calls `work` and returns its result and this thread's CPU seconds, which exclude other load."""
     began = time.thread_time()
     made = work()
     return made, time.thread_time() - began
 
 
-def median_of(trials: int, work: Callable[[], T]) -> tuple[T, float]:
+def median_of[T](trials: int, work: Callable[[], T]) -> tuple[T, float]:
     """Returns the last result and the median time of several calls."""
     times = []
     for _ in range(trials):

@@ -29,7 +29,7 @@ class Worker:
         wait_until(lambda: self.pipe.poll(min(every_s, timeout_s)), what, timeout_s, check=check, every_s=0)
         try:
             return self.pipe.recv()
-        except (EOFError, ConnectionError):
+        except EOFError, ConnectionError:
             raise Error(f"Worker process failed: {what}", remedy="See its output above") from None
 
     def __enter__(self) -> Self:

@@ -60,7 +60,7 @@ class SyntheticFeed:
         """See Feed."""
         return ORIGIN
 
-    async def read(self, trees: frozenset[str], start: FeedStart) -> AsyncGenerator[Chunk, None]:  # noqa: ARG002
+    async def read(self, trees: frozenset[str], start: FeedStart) -> AsyncGenerator[Chunk]:  # noqa: ARG002
         """See Feed."""
         schedule, size = self._schedule, self._schedule.events_per_batch
         if isinstance(start, datetime):

@@ -25,7 +25,7 @@ def check_available(python: Path | None) -> None:
         raise SettingsError("The part quix needs --beside", remedy=remedy)
     try:
         subprocess.run([python, "-c", "import quixstreams"], capture_output=True, check=True)
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         raise SettingsError(f"--beside: {python} cannot import quixstreams", remedy=remedy) from None
 
 

@@ -33,6 +33,6 @@ def decode_condition(found: Any) -> ServiceCondition | None:
     """Returns None for anything else, such as a later release's state, so that the position remains readable."""
     try:
         condition = ServiceCondition(found["state"], text(found["detail"])[:MAX_DETAIL_CHARS], number(found["kept"]))
-    except (KeyError, TypeError, ValueError):
+    except KeyError, TypeError, ValueError:
         return None
     return condition if condition.state in get_args(ServiceState) else None

@@ -389,7 +389,7 @@ def _load(value: bytes) -> dict[str, Any]:
     try:
         record = _DECODER.decode(value.decode("utf-8"))
         _check_depth(record)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise BadRequest("the record is not JSON in UTF-8 with unique keys") from None
     if not isinstance(record, dict):
         raise BadRequest("the record is not a JSON object")

@@ -463,7 +463,7 @@ class CutsAssembler:
             return ()
         try:
             return self._again(value, headers) if number == newest.cut else self._next(value, headers, number)
-        except (Contradiction, EventsLost):
+        except Contradiction, EventsLost:
             if self._start_cut is not None and self._before is self._start_cut and number == newest.cut + 1:
                 raise EventsLost(
                     f"Cuts are missing: {self._domain}.cuts has a cut {newest.cut}, but not the version that cut "
@@ -545,7 +545,7 @@ class CutsAssembler:
             )
         try:
             return int(headers["incarnation"]), int(headers["cut"])
-        except (KeyError, ValueError):
+        except KeyError, ValueError:
             raise self._error("its cut headers are missing or malformed") from None
 
     def _error(self, why: str) -> WireError:

@@ -428,7 +428,7 @@ class StampsAssembler:
             )
         try:
             batch, incarnation, part, parts = (int(headers[name]) for name in ("batch", "incarnation", "part", "parts"))
-        except (KeyError, ValueError):
+        except KeyError, ValueError:
             raise self._error("its stamps headers are missing or malformed") from None
         if not (0 <= part < parts <= MAX_PARTS):
             raise self._error(f"it is part {part} of {parts}")

@@ -5,7 +5,7 @@ import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -25,7 +25,6 @@ from totalorder.sinks.schema import TABLES
 from totalorder.sinks.settings import LineageSettings
 from totalorder.sinks.tables import LineageTables
 
-T = TypeVar("T")
 _RAISED = re.compile(r"^[\w.]+: .+$", re.MULTILINE)
 """The line of a Python traceback that has the exception."""
 
@@ -62,7 +61,7 @@ class Executors:
         tasks = plan.deliveries_tasks(plans, self._spark.sparkContext.defaultParallelism)
         return self._append("deliveries", tasks, partial(rows.delivery_rows, self._settings.domain))
 
-    def _append(self, name: str, tasks: Sequence[T], expand: Callable[[T], Iterable[pa.Table]]) -> bool:
+    def _append[T](self, name: str, tasks: Sequence[T], expand: Callable[[T], Iterable[pa.Table]]) -> bool:
         """Commits the rows of all tasks at once, or returns False if Spark fails, as on executors without totalorder.
 
         The driver then appends under the same transaction number, so the rows cannot be written twice.

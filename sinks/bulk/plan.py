@@ -3,7 +3,6 @@
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import groupby
-from typing import TypeVar
 
 import numpy as np
 
@@ -23,7 +22,6 @@ _HELD_BYTES = 1_000
 _SOURCE_BYTES = 300
 Ranges = Mapping[Source, tuple[int, int]]
 """The first offset and the exclusive end in each event partition."""
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -127,7 +125,7 @@ def deliveries_tasks(plans: Sequence[ReceiptsPlan], cores: int) -> list[list[Log
     return list(_shares([plan.record for plan in plans], [plan.row_bytes for plan in plans], cores))
 
 
-def _shares(items: Sequence[T], sizes: Sequence[int], cores: int) -> Iterator[list[T]]:
+def _shares[T](items: Sequence[T], sizes: Sequence[int], cores: int) -> Iterator[list[T]]:
     """Yields consecutive shares of equal size: one for each core, or as many rounds of them as TASK_BYTES needs."""
     total = sum(sizes)
     tasks = cores * max(1, -(-total // (cores * TASK_BYTES)))

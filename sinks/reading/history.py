@@ -113,7 +113,7 @@ class HistoryGuard:
         for record in records:
             try:
                 cuts = list(reader.add(_log_record(record)))
-            except (Contradiction, EventsLost):
+            except Contradiction, EventsLost:
                 return False
         if not cuts:
             return False

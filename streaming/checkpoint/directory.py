@@ -173,7 +173,7 @@ def _readable(store: FileStore, batch: int, where: str) -> Iterator[tuple[str, s
     try:
         _version, metadata, source, *_ = (text or "").splitlines()
         yield metadata, source, BatchEnd.decode(json.loads(source), f"{where}/{name}")
-    except (KeyError, TypeError, ValueError, AttributeError, IndexError):
+    except KeyError, TypeError, ValueError, AttributeError, IndexError:
         state = "missing" if text is None else "damaged"
         raise StateError(
             f"Checkpoint file is {state}: {where}/{name} (offsets of batch {batch})", remedy=_REMEDY

@@ -134,7 +134,7 @@ def batches(settings: Settings, ranges: Ranges, log: "StampsLog") -> Iterator[tu
                 yield batch
 
 
-def requests(settings: Settings, wanted: int) -> Generator[tuple[int, bytes], None, None]:
+def requests(settings: Settings, wanted: int) -> Generator[tuple[int, bytes]]:
     """Yields the offset and value of each control record from offset `wanted`, truncated as a batch would.
 
     Raises StateError if that offset has been deleted.

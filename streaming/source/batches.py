@@ -2,7 +2,6 @@
 
 from collections.abc import Hashable, Sequence
 from itertools import accumulate, chain, count
-from typing import TypeVar
 
 import numpy as np
 import numpy.typing as npt
@@ -12,7 +11,6 @@ from totalorder.jobs.reading.chunk import Chunk
 from totalorder.sequencer.batch import Batch
 
 Ints = npt.NDArray[np.int64]
-_T = TypeVar("_T", bound=Hashable)
 CHUNK, TIME_MS = "chunk", "time_ms"
 """The names of the Spark columns that hold a chunk and the batch time."""
 _COPIED = ("offset", "timestamp_ms", "slice", "crc")
@@ -51,7 +49,7 @@ def to_batch(
     )
 
 
-def _joined(parts: Sequence[tuple[Sequence[_T], Ints]]) -> tuple[list[_T], Ints]:
+def _joined[T: Hashable](parts: Sequence[tuple[Sequence[T], Ints]]) -> tuple[list[T], Ints]:
     """Joins dictionary-encoded columns into one column and one table. -1 stays -1."""
     table = dict(zip(dict.fromkeys(chain.from_iterable(listed for listed, _ in parts)), count()))
     joined, done = np.empty(sum(len(column) for _, column in parts), dtype=np.int64), 0

@@ -215,11 +215,11 @@ def test_balances_follow_the_order_although_a_clock_is_wrong(spark, tmp_path):
         for topic, amount, time_ms in (("deposits", b"10", now_ms), ("withdrawals", b"7", now_ms - 5_000)):
             bank.producer.send(topic, key=b"ann", value=amount, timestamp_ms=time_ms)
             bank.receive(1)
-        for source in ("totalorder", "kafka"):
-            writer = balances(spark, source, bank.servers).writeStream.format("memory").queryName(f"of_{source}")
-            query = writer.trigger(availableNow=True).start(checkpointLocation=str(tmp_path / source))
+        for name in ("totalorder", "kafka"):
+            writer = balances(spark, name, bank.servers).writeStream.format("memory").queryName(f"of_{name}")
+            query = writer.trigger(availableNow=True).start(checkpointLocation=str(tmp_path / name))
             assert query.awaitTermination(400)
-            found[source] = [(row.balance, row.refused) for row in spark.table(f"of_{source}").sort("place").collect()]
+            found[name] = [(row.balance, row.refused) for row in spark.table(f"of_{name}").sort("place").collect()]
     assert found == {"totalorder": [(10, False), (3, False)], "kafka": [(0, True), (10, False)]}
 
 

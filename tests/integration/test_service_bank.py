@@ -125,7 +125,7 @@ class Clients:
             replica = rng.choice(list(self._servers))
             try:
                 status, response = self._servers[replica].request(path, body)
-            except (ConnectionError, HTTPException):
+            except ConnectionError, HTTPException:
                 self._count(self.failures, "broken connection")
                 continue
             if status == 503:

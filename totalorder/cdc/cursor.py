@@ -45,7 +45,7 @@ class Cursor:
         """
         try:
             fields = json.loads(text)
-        except (TypeError, ValueError, RecursionError):
+        except TypeError, ValueError, RecursionError:
             fields = None
         match fields:
             case {"v": int(version)} if version > VERSION:

@@ -138,7 +138,7 @@ def _time_of(flag: str, given: str) -> datetime | None:
         )
     try:
         return datetime.fromisoformat(given.upper()).astimezone()
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return None
 
 

@@ -304,7 +304,7 @@ def _text_line(where: str, about: "DeadLetterHeader") -> str:
 
     try:
         when = datetime.fromtimestamp(about.parked_ms / 1000, UTC).isoformat(timespec="seconds")
-    except (OverflowError, ValueError, OSError):
+    except OverflowError, ValueError, OSError:
         when = f"{about.parked_ms} ms"
     return f"{where:>8}  {_event(about)}  by {shown(about.id)} {when}, attempt {about.attempts}: {shown(about.error)}"
 

@@ -92,7 +92,7 @@ def _from_variable() -> dict[str, str]:
     variables = {name.upper(): value for name, value in os.environ.items()}
     try:
         table = json.loads(variables.get(_VARIABLE) or "{}")
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         table = None
     if not isinstance(table, dict) or not all(isinstance(value, str | int | float) for value in table.values()):
         raise SettingsError(

@@ -97,7 +97,7 @@ class DatagramCodec:
             sender.seen |= 1 << -ahead
         try:
             return source, self._decode(plain)
-        except (msgspec.DecodeError, UnicodeDecodeError):
+        except msgspec.DecodeError, UnicodeDecodeError:
             return self._drop("unreadable")
 
     def _try_keys(self, key_id: int, source: int, header: bytes, body: bytes) -> tuple[_Sender, bytes] | None:

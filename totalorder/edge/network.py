@@ -75,7 +75,7 @@ class Network:
         """Return the IP addresses of a host that this socket can use. This may block, and any thread may call it."""
         try:
             found = socket.getaddrinfo(*address, family=self._family, type=socket.SOCK_DGRAM)
-        except (OSError, UnicodeError):
+        except OSError, UnicodeError:
             return []
         return [_named(item[4], self.address[0].partition("%")[2]) for item in found]
 

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import Future
 from queue import Empty, SimpleQueue
 from random import Random
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from totalorder.common.user_input import format_address
 from totalorder.edge import directory
@@ -30,8 +30,6 @@ from totalorder.edge.monitor import LOG, Monitor
 from totalorder.edge.network import Network
 from totalorder.edge.settings import NodeSettings
 from totalorder.errors import Defect, Error, SettingsError, StateError, SubscriptionEnded
-
-_Result = TypeVar("_Result")
 
 _FAULTS_ROUNDS = 5
 _CHECK_ROUNDS = 50
@@ -99,8 +97,8 @@ class Node:
             f"Edge group is closed: {self.settings.group}", remedy="Use it only inside its `async with` block."
         )
 
-    def _submit(self, command: Callable[["Future[_Result]"], None]) -> "Future[_Result]":
-        future: Future[_Result] = Future()
+    def _submit[Result](self, command: Callable[["Future[Result]"], None]) -> "Future[Result]":
+        future: Future[Result] = Future()
         with self._lock:
             if self._ended:
                 future.set_exception(self.failure())
@@ -108,10 +106,10 @@ class Node:
                 self._commands.put((command, future))
         return future
 
-    def call(self, function: Callable[[Member], _Result]) -> "Future[_Result]":
+    def call[Result](self, function: Callable[[Member], Result]) -> "Future[Result]":
         """Run a function of the member in the node's thread. An exception in it stops the node."""
 
-        def command(future: "Future[_Result]") -> None:
+        def command(future: "Future[Result]") -> None:
             if future.set_running_or_notify_cancel():
                 self._running.append(future)
                 future.set_result(function(self.member))
@@ -396,7 +394,7 @@ class GatewayPort:
         self._node = node
         self.group, self.member = node.settings.group, node.member.settings.name
 
-    def _result(self, function: Callable[[Member], _Result], after_end: _Result) -> _Result:
+    def _result[Result](self, function: Callable[[Member], Result], after_end: Result) -> Result:
         future = self._node.call(function)
         return after_end if future.exception() else future.result()
 

@@ -65,7 +65,7 @@ def mark_of(record: Record, site: str | None) -> Mark | None:
         if "topic_id" not in found:
             return Mark(number(found["seals"]))
         return Mark(number(found["seals"]), text(found["topic_id"]), number(found["offset"]), found["first"] is True)
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         return None
 
 

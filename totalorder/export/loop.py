@@ -191,7 +191,7 @@ class Export:
                     if due <= now:
                         due = self.polled_at + interval_s
                     topic.write(batch)
-            except (BrokerUnavailable, Contradiction, Defect, Fenced, StateError):
+            except BrokerUnavailable, Contradiction, Defect, Fenced, StateError:
                 raise  # the open transaction cannot be committed, or cannot be trusted
             except Error:
                 with suppress(Error):

@@ -82,7 +82,7 @@ class _PeerFollower:
         try:
             saved = parse_json(value or b"", MAX_STATE_BYTES)
             commit = _Commit(text(saved["export"]["topic_id"]), FederationPosition.parse(saved["position"]))
-        except (ValueError, KeyError, TypeError, Error):
+        except ValueError, KeyError, TypeError, Error:
             raise StateError(f"No export of a federation wrote the last record of {self._topic}") from None
         commit.position.check_federation(self._federation)
         return commit

@@ -9,7 +9,7 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
-from typing import NamedTuple, Protocol, TypeVar
+from typing import NamedTuple, Protocol
 
 from kafka import KafkaAdminClient, TopicPartition
 from kafka.admin import OffsetSpec, OffsetTimestamp
@@ -35,7 +35,6 @@ from totalorder.kafka.log.partitions import PartitionWriters
 from totalorder.kafka.topic_ids import AssignedConsumer, NamedPartition, TopicIdGuard
 from totalorder.kafka.transport import Partition, Record
 
-T = TypeVar("T")
 SLICE_S = 0.05
 """The fetch interval for events that arrive slowly. One fetch per event would keep the client and broker busy, and
 events must wait for their stamps anyway, which arrive later and are fetched immediately."""
@@ -184,7 +183,7 @@ class KafkaTransport(ABC):
         found = self._admin.list_partition_offsets(asked, "read_committed")
         return {NamedPartition(*at): (place.offset, place.leader_epoch) for at, place in found.items()}
 
-    def _with_retries(self, ask: Callable[[], T]) -> T:
+    def _with_retries[T](self, ask: Callable[[], T]) -> T:
         """Sends a request, and retries until the outage timeout while the broker is unreachable."""
         while True:
             with suppress(BrokerUnavailable):
@@ -192,7 +191,7 @@ class KafkaTransport(ABC):
             self._outage.raise_if_over()
             time.sleep(_RETRY_S)
 
-    def _once(self, ask: Callable[[], T]) -> T:
+    def _once[T](self, ask: Callable[[], T]) -> T:
         """Sends a request once. Raises BrokerUnavailable if there is no response."""
         asked = time.monotonic()
         try:
@@ -260,7 +259,7 @@ class KafkaTransport(ABC):
         except KafkaError as error:
             raise kafka_clients.explained(self._servers, error) from error
 
-    def _polled(self, poll: Callable[[float], list[T]], timeout_s: float) -> list[T]:
+    def _polled[T](self, poll: Callable[[float], list[T]], timeout_s: float) -> list[T]:
         """Repeats `poll` until it finds something or the time is up, and watches for an outage."""
         deadline = time.monotonic() + timeout_s
         self._writers.advance()

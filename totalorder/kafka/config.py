@@ -346,7 +346,7 @@ def _parse(name: str, value: str) -> object:
         if isinstance(default, str) or (default is None and _TEXTS_WITHOUT_DEFAULT.match(argument)):
             return value
         return int(value)
-    except (ValueError, KeyError):
+    except ValueError, KeyError:
         kind = "true or false" if isinstance(default, bool) else "a whole number"
         raise SettingsError(f"kafka.{name}={value!r} is not {kind}", remedy="Correct the value.") from None
 

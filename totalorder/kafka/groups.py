@@ -10,7 +10,7 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Mapping
 from contextlib import closing
 from functools import partial
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from kafka.errors import GroupAuthorizationFailedError, TopicAuthorizationFailedError, UnstableOffsetCommitError
 from kafka.protocol.consumer import OffsetCommitRequest, OffsetFetchRequest
@@ -24,7 +24,6 @@ from totalorder.kafka.producing.brokers import CONNECT_S, Brokers, Refused, chec
 from totalorder.kafka.transport import Partition
 from totalorder.sequencer.wire.stamps import Source
 
-T = TypeVar("T")
 OFFSET_COMMIT, OFFSET_FETCH = Api("OffsetCommit", 8, 5, 7), Api("OffsetFetch", 9, 7, 7)
 DESCRIBE_GROUPS, LIST_GROUPS = Api("DescribeGroups", 15, 0, 4), Api("ListGroups", 16, 0, 5)
 _WITH_TYPES = 5
@@ -150,11 +149,11 @@ class GroupClient:
         check(response.error_code)
         return list(response.groups)
 
-    def _at_coordinator(self, group: str, attempt: Callable[[Address], T]) -> T:
+    def _at_coordinator[T](self, group: str, attempt: Callable[[Address], T]) -> T:
         coordinator = partial(self._brokers.coordinator, group, is_group=True)
         return self._retrying(f"consumer group {group!r}", lambda: attempt(coordinator()))
 
-    def _retrying(self, subject: str, attempt: Callable[[], T]) -> T:
+    def _retrying[T](self, subject: str, attempt: Callable[[], T]) -> T:
         try:
             return self._brokers.retrying(attempt, self._timeout_s)
         except BrokerUnavailable as error:

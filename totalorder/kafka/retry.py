@@ -4,11 +4,9 @@ import math
 import threading
 import time
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from totalorder.errors import BrokerUnavailable
-
-T = TypeVar("T")
 
 OUTAGE_S = 60.0
 """How long the job tolerates a broker outage. Subscribers use the same default, so both survive a broker restart."""
@@ -96,7 +94,7 @@ class BrokerMonitor:
             )
 
 
-def retry_until(ask: Callable[[], T], bound_s: float, stopping: threading.Event) -> T:
+def retry_until[T](ask: Callable[[], T], bound_s: float, stopping: threading.Event) -> T:
     """Returns the result of `ask`, retrying while no broker responds.
 
     Raises BrokerUnavailable after `bound_s`, or as soon as `stopping` is set.

@@ -231,7 +231,7 @@ class LocalBroker:
         try:
             log = self.log_path.read_text(encoding="utf-8", errors="replace").splitlines()
             free = shutil.disk_usage(self.data_dir).free
-        except (OSError, Error):
+        except OSError, Error:
             return ""
         full = [f"The disk under {self.data_dir} is full: {free / 1e6:,.1f} MB are free."] if free < _FULL_BYTES else []
         messages = [line for line in log if not _SETTING.match(line)]

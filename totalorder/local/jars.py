@@ -157,7 +157,7 @@ def pyspark_version() -> str | None:
     loader: Any = spec.loader
     try:
         text = loader.get_data(str(Path(spec.origin).with_name("version.py"))).decode()
-    except (OSError, AttributeError):
+    except OSError, AttributeError:
         return None
     found = re.search(r"""__version__[^=]*=\s*["'](.+?)["']""", text)
     return found[1] if found else None
@@ -194,7 +194,7 @@ def _known_good(folder: Path, jars: Sequence[Jar]) -> bool:
     try:
         checked = json.loads((folder / "checked.json").read_text(encoding="utf-8"))
         return all(checked.get(jar.file_name) == [jar.sha256, *_stat(folder / jar.file_name)] for jar in jars)
-    except (OSError, ValueError, AttributeError):
+    except OSError, ValueError, AttributeError:
         return False
 
 

@@ -90,7 +90,7 @@ def _probe(executable: Path) -> JavaHome | None:
             errors="replace",
             timeout=_PROBE_TIMEOUT_S,
         )
-    except (OSError, subprocess.TimeoutExpired):
+    except OSError, subprocess.TimeoutExpired:
         return None
     output = answer.stderr + answer.stdout
     home = re.search(r"^\s*java\.home = (.+?)\s*$", output, re.MULTILINE)

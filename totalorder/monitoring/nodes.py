@@ -47,7 +47,7 @@ class RelayMetrics:
         try:
             loop.call_soon_threadsafe(lambda: answer.set_result(question(relay)))
             return answer.result(_LOOP_TIMEOUT_S)
-        except (TimeoutError, RuntimeError):
+        except TimeoutError, RuntimeError:
             return None
 
     def health(self) -> Health:

@@ -46,7 +46,7 @@ class ParkedCounter:
             try:
                 with self._probe.session():
                     counts = self._count(name)
-            except (SettingsError, BrokerUnavailable):  # The rest of the status does not need this topic.
+            except SettingsError, BrokerUnavailable:  # The rest of the status does not need this topic.
                 yield ParkedEvents(topic=name, id=None, events=None)
                 continue
             for id_, events in sorted(counts.items()):

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from http import HTTPStatus
-from typing import Any, Generic, Protocol, Self, TypeVar
+from typing import Any, Protocol, Self
 
 from prometheus_client import CollectorRegistry, MetricsHandler, ProcessCollector
 from prometheus_client.core import Metric
@@ -22,7 +22,6 @@ MAX_CONNECTIONS = 32
 _CLIENT_TIMEOUT_S = 5.0
 _REFRESH_S = 10.0
 _NOT_STARTED = ("starting", "waiting for a site")
-T = TypeVar("T")
 _LOG = logging.getLogger("totalorder.monitoring")
 
 
@@ -136,7 +135,7 @@ class _Server(socketserver.ThreadingTCPServer):
     def finish_request(self, request: Any, client_address: Any) -> None:
         try:
             super().finish_request(request, client_address)
-        except (OSError, ValueError):
+        except OSError, ValueError:
             pass  # The client has disconnected, or its request is malformed.
         finally:
             self._slots.release()
@@ -172,7 +171,7 @@ def serving(component: Component, port: int, host: str = "127.0.0.1") -> Iterato
             server.shutdown()
 
 
-class Refresher(Generic[T]):
+class Refresher[T]:
     """Repeats a slow measurement in the background, so that a scrape never waits for Kafka.
 
     It calls `measure` at intervals during a `with` block, and `close` afterwards, both in its own thread.

@@ -155,7 +155,7 @@ def _load_key_set(path: Path) -> list[jwt.PyJWK]:
         raise
     except (json.JSONDecodeError, RecursionError) as error:
         raise SettingsError(f"Invalid key set: {path} is not JSON: {error}", remedy=remedy) from None
-    except (ValueError, KeyError, TypeError, AttributeError, jwt.PyJWTError):
+    except ValueError, KeyError, TypeError, AttributeError, jwt.PyJWTError:
         raise SettingsError(f"Invalid key set: {path} has no usable key", remedy=remedy) from None
 
 
@@ -171,7 +171,7 @@ def sign_token(key_file: Path, claims: dict[str, Any], *, ttl_s: float, key_id: 
     pem = read_text(key_file, "the key").encode()
     try:
         key = serialization.load_pem_private_key(pem, password=None)
-    except (ValueError, TypeError, UnsupportedAlgorithm):
+    except ValueError, TypeError, UnsupportedAlgorithm:
         raise SettingsError(f"Invalid private key: {key_file}", remedy=remedy) from None
     if isinstance(key, ed25519.Ed25519PrivateKey):
         algorithm = "EdDSA"

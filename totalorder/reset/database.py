@@ -62,7 +62,7 @@ def _at_url(url: str) -> Iterator[PositionStore]:
 
     try:
         engine = create_engine(url)
-    except (ArgumentError, ValueError):
+    except ArgumentError, ValueError:
         raise SettingsError("--database is not a URL that SQLAlchemy knows", remedy=_FORMS) from None
     except ImportError as error:
         raise EnvironmentProblem(

@@ -198,7 +198,7 @@ def _in_store(logs: DomainLogs, subscription: Subscription, store: PositionStore
         return Finished(confirmed_of(position).g, doubt=doubt)
     try:
         return Finished(logs.resolve(position, subscription.choices), position, done)
-    except (EventsLost, Contradiction):
+    except EventsLost, Contradiction:
         return Finished(confirmed_of(position).g, doubt="the stamps do not confirm its stored position")
 
 

@@ -12,14 +12,13 @@ import threading
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from functools import cache, partial
-from typing import Any, TypeVar
+from typing import Any
 from weakref import WeakSet
 
 from totalorder.errors import Error, StateError
 from totalorder.service.log import log_failure
 from totalorder.service.worker.supervisor import Worker
 
-T = TypeVar("T")
 PREPARE_S, SHUTDOWN_S = 10.0, 15.0
 """How long to wait for a worker's first check of the database, and for its end."""
 _RESUME_S = 1.0
@@ -91,7 +90,7 @@ class Background:
                 remedy="Use start(), which survives a fork. Or call run() or enter the lifespan only after the fork",
             )
 
-    def call(self, function: Callable[[], Coroutine[Any, Any, T]]) -> T:
+    def call[T](self, function: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """Return the result of one of the service's coroutines. It starts this process's first worker."""
         with _lock:
             if self._service._worker is None:

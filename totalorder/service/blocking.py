@@ -2,9 +2,7 @@
 
 from collections.abc import Callable, Coroutine
 from functools import partial
-from typing import Any, TypeVar
-
-Row = TypeVar("Row")
+from typing import Any
 
 
 class Blocking:
@@ -34,7 +32,7 @@ class Blocking:
         """Wait until the database has every earlier event. See `Service.sync`."""
         self._call(self._service.sync, timeout_s)
 
-    def get(self, model: type[Row], key: object, *, timeout_s: float = 20.0) -> Row | None:
+    def get[Row](self, model: type[Row], key: object, *, timeout_s: float = 20.0) -> Row | None:
         """Call `sync`, and then read one row. See `Service.get`."""
         row: Row | None = self._call(self._service.get, model, key, timeout_s=timeout_s)
         return row

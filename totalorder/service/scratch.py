@@ -6,7 +6,7 @@ import warnings
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from datetime import datetime, timedelta
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 from sqlalchemy import ARRAY, Dialect, PickleType, StaticPool, create_engine, inspect
 from sqlalchemy.exc import CompileError, SAWarning
@@ -31,7 +31,6 @@ from totalorder.service.sessions.connection import EventConnection
 from totalorder.service.sessions.state import SessionState
 from totalorder.subscriber.event import Event
 
-T = TypeVar("T")
 _CAST = re.compile(r"::[^']+$")
 
 
@@ -52,7 +51,7 @@ class ScratchState(SessionState):
         """The Session that has the rows."""
         return self._session
 
-    def apply(self, handler: Callable[[Any, Any], T], payload: object) -> T:
+    def apply[T](self, handler: Callable[[Any, Any], T], payload: object) -> T:
         """Run a handler as one event, and return its result. If it raises, its changes are dropped.
 
         Raises:

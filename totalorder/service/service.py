@@ -11,7 +11,7 @@ from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, asynccontextmanager, nullcontext, suppress
 from dataclasses import replace
 from operator import methodcaller
-from typing import Any, TypeVar
+from typing import Any
 from uuid import uuid4
 
 from sqlalchemy import URL, Engine
@@ -51,8 +51,6 @@ from totalorder.subscriber.monitoring.tracing import TRACING_MODULE
 from totalorder.subscriber.positions.sqlalchemy import SqlAlchemyPositions
 from totalorder.subscriber.validation import check_deserializer, check_seconds
 
-F = TypeVar("F", bound=Callable[..., Any])
-Row = TypeVar("Row")
 Registration = tuple[Callable[["Service"], Callable[[Any], Any]], Callable[..., Any]]
 """A function from a service to one of its decorators, and the handler that this was applied to."""
 
@@ -170,7 +168,7 @@ class Service:
         """The replica's database, for your reads."""
         return self._database.engine
 
-    def on(
+    def on[F: Callable[..., Any]](
         self,
         topic: str,
         *,
@@ -207,7 +205,9 @@ class Service:
         again = methodcaller("on", topic, rejects=rejects, deserializer=deserializer)
         return self._registering(self._handlers, "topic", topic, rejects, deserializer, again)
 
-    def on_timer(self, name: str, *, rejects: type[Exception] | tuple[type[Exception], ...] = ()) -> Callable[[F], F]:
+    def on_timer[F: Callable[..., Any]](
+        self, name: str, *, rejects: type[Exception] | tuple[type[Exception], ...] = ()
+    ) -> Callable[[F], F]:
         """Return a decorator that makes `handler(key, state)` run when a timer of `State.set_timer` is due.
 
         It is a handler like those of `on`, and its payload is the timer's key. `state.time` is the brokers' time at
@@ -225,7 +225,7 @@ class Service:
         again = methodcaller("on_timer", name, rejects=rejects)
         return self._registering(self._timers, "timer", name, rejects, None, again)
 
-    def _registering(
+    def _registering[F: Callable[..., Any]](
         self,
         handlers: dict[str, Handler],
         noun: str,
@@ -395,7 +395,7 @@ class Service:
         check_seconds("timeout_s", timeout_s)
         await self._running_worker().sync(timeout_s)
 
-    async def get(self, model: type[Row], key: object, *, timeout_s: float = 20.0) -> Row | None:
+    async def get[Row](self, model: type[Row], key: object, *, timeout_s: float = 20.0) -> Row | None:
         """Call `sync`, and then read one row. For other reads, call `sync` yourself and use `engine`.
 
         Args:

@@ -45,7 +45,7 @@ def _table(text: str) -> dict[tuple[str, int], int]:
             for topic, partitions in json.loads(text).items()
             for partition, offset in partitions.items()
         }
-    except (ValueError, AttributeError, RecursionError):
+    except ValueError, AttributeError, RecursionError:
         raise ValueError(f"offsets must be JSON by topic and partition, such as {_TABLE}") from None
 
     for (topic, partition), offset in offsets.items():

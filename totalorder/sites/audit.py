@@ -234,7 +234,7 @@ def read_kafka(federation: Federation) -> KafkaFacts:
                 ids |= _receiving_ids(client, federation.name)
         except RanksDiffer:
             raise
-        except (BrokerUnavailable, SettingsError):
+        except BrokerUnavailable, SettingsError:
             continue
     absences = {site: membership.absences(site) for site in membership.members}
     return KafkaFacts(absences=absences or None, stamps_offsets=stamps_offsets, ids=frozenset(ids))

@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import cached_property
 from itertools import chain
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 import numpy as np
 
@@ -23,7 +23,6 @@ from totalorder.subscriber.live.events import LiveEvent
 if TYPE_CHECKING:
     import pyarrow as pa
 
-P = TypeVar("P")
 _PARTS_PER_RUN = 2
 """With more, copying the runs costs less than reading each column in parts."""
 _MIN_ROWS = 8
@@ -49,7 +48,7 @@ class _AtSite:
         return self._delivery.time_ms
 
 
-class SiteEvent(_AtSite, TypedEvent[P]):
+class SiteEvent[P](_AtSite, TypedEvent[P]):
     """An Event of a federation. Its `g` and `n` count within its site, and `entries` is empty.
 
     Attributes:
@@ -76,7 +75,7 @@ class SiteEvent(_AtSite, TypedEvent[P]):
         return super().__repr__().replace("(", f"(site={self.site!r}, ", 1)
 
 
-class LiveSiteEvent(SiteEvent[P], LiveEvent):  # type: ignore[misc]
+class LiveSiteEvent[P](SiteEvent[P], LiveEvent):  # type: ignore[misc]
     """A SiteEvent that does not wait for its stamp. Its `g`, `n` and `entries` raise Error."""
 
 
@@ -235,10 +234,7 @@ class _LazyEvents(Sequence[Event]):
         return list, (self._events,)  # a pickle holds only the events
 
 
-T = TypeVar("T", bound=SiteItem)
-
-
-class SiteBatch(RowBatch[T]):
+class SiteBatch[T: SiteItem](RowBatch[T]):
     """An EventBatch of a federation. It also has the column `site`, and its `position` is a FederationPosition."""
 
     def __init__(self, items: Sequence[T]) -> None:

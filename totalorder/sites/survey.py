@@ -1,7 +1,7 @@
 """Reads the state of all sites for one `totalorder sites` command, and writes its records to them."""
 
 from collections.abc import Callable, Iterable
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from totalorder.errors import Contradiction, Error, SettingsError
 from totalorder.sites.core.membership import BOTH_SIDES, Entry, Membership, encode_entry
@@ -12,7 +12,6 @@ from totalorder.sites.session.client import KafkaSiteClient, Pulse
 from totalorder.sites.session.directory import WAIT_S, at_site, unreachable
 from totalorder.sites.session.threads import KafkaLinks
 
-T = TypeVar("T")
 _TAKEOVER_S = 2.0
 """A standby sampler takes over within two heartbeats and this time."""
 
@@ -38,7 +37,7 @@ class Survey:
 
     # --- requests -----------------------------------------------------------------------------------------------------
 
-    def request(
+    def request[T](
         self, sites: Iterable[str], request: Callable[[KafkaSiteClient], T]
     ) -> tuple[dict[str, T], dict[str, Error]]:
         """Make a request at all these sites at once, and return the results and the errors."""
@@ -58,7 +57,7 @@ class Survey:
                 errors[site] = at_site(site, error)
         return results, errors
 
-    def require(self, sites: Iterable[str], request: Callable[[KafkaSiteClient], T]) -> dict[str, T]:
+    def require[T](self, sites: Iterable[str], request: Callable[[KafkaSiteClient], T]) -> dict[str, T]:
         """Like `request`, but raise the first error."""
         results, errors = self.request(sites, request)
         for error in errors.values():

@@ -137,7 +137,7 @@ def _point(given: Mapping[str, str], side: str, default: str) -> Start:
 def _published(name: str, text: str) -> Published:
     try:
         point = Published(datetime.fromisoformat(text[len(PUBLISHED) :].strip().upper()))
-    except (ValueError, SettingsError):
+    except ValueError, SettingsError:
         remedy = "Give a time with a zone, as in published:2026-11-30T18:00Z"
         raise SettingsError(f"Invalid {name}: {text!r}", remedy=remedy) from None
     if point.time > datetime.now(UTC):

@@ -6,7 +6,7 @@ from dataclasses import replace
 from functools import cached_property, reduce
 from itertools import chain, compress, groupby, islice, repeat
 from operator import attrgetter, iadd, index
-from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, Self, cast, overload
 
 import numpy as np
 import numpy.typing as npt
@@ -23,11 +23,10 @@ from totalorder.subscriber.position import Position
 if TYPE_CHECKING:
     import pyarrow as pa
 
-T = TypeVar("T")
 Ints = npt.NDArray[np.int64]
 
 
-class EventBatch(Generic[Handed]):
+class EventBatch[Handed: Event | Lost = Event]:
     """Consecutive events in delivery order, as returned by `poll_batch`.
 
     Iterating yields a Lost for each loss, then an Event for each event (a TypedEvent if there is a deserializer). `len`
@@ -304,7 +303,7 @@ def stamped_texts(origin: Position, g: Ints) -> list[str]:
     return [f"{start}{each}" for each in g.tolist()]
 
 
-def _listed(parts: Iterator[list[T]]) -> list[T]:
+def _listed[T](parts: Iterator[list[T]]) -> list[T]:
     """Concatenate lists that nothing else refers to."""
     return reduce(iadd, parts, next(parts, []))
 

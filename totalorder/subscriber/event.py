@@ -3,19 +3,13 @@
 from collections.abc import Callable, Iterator, Mapping
 from functools import cached_property, wraps
 from itertools import chain, repeat
-from typing import TYPE_CHECKING, Any, Generic, NamedTuple, Self
+from typing import Any, NamedTuple, Self, TypeVar
 
 from totalorder.errors import Error, PayloadError
 from totalorder.subscriber.delivery.effects import Deliveries, DeliverLost, PassedOver, Tag
 from totalorder.subscriber.position import Position
 from totalorder.subscriber.redaction import message_of
 
-if TYPE_CHECKING:
-    from typing_extensions import TypeVar
-else:
-    from typing import TypeVar
-
-P = TypeVar("P")
 AT_ONCE = 64
 """The number of Event objects built in one step. It is small because the caller may want only one."""
 _MAX_ERROR_CHARS = 1_000
@@ -237,7 +231,7 @@ class Lost(NamedTuple):
         )
 
 
-class TypedEvent(Event, Generic[P]):
+class TypedEvent[P](Event):
     """An Event with a `payload`, delivered by a Subscriber or Reader that has a deserializer."""
 
     _deserializer: Callable[[Event], P]
@@ -289,8 +283,5 @@ def event_label(event: Event | Lost) -> str:
     return f"{event.topic}#{event.n} ({event.kafka_topic}[{event.partition}]@{event.offset}, g {event.g})"
 
 
-if TYPE_CHECKING:
-    Handed = TypeVar("Handed", bound=Event | Lost, default=Event)
-else:
-    Handed = TypeVar("Handed")
+Handed = TypeVar("Handed", bound=Event | Lost, default=Event)
 """The type of item that a Subscriber delivers. It includes Lost only with `on_lost="skip"`."""

@@ -54,7 +54,7 @@ class EventFields:
         """The value as JSON, or None if it is not valid JSON."""
         try:
             return None if self.value is None else json.loads(self.value, parse_constant=lambda _: None)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             return None
 
 

@@ -3,14 +3,13 @@
 from collections.abc import Callable, Collection
 from contextlib import AbstractContextManager
 from threading import Event
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from totalorder.errors import SettingsError
 from totalorder.kafka.transport import Transport
 from totalorder.subscriber.clients import Clients
 
 SCHEME = "memory://"
-T = TypeVar("T")
 
 
 class ServiceClients(Protocol):
@@ -62,7 +61,7 @@ def memory_clients(options: Any) -> Clients | None:
     return None if connect is None else connect(options)
 
 
-def _open_at(address: object, found: dict[str, T]) -> T | None:
+def _open_at[T](address: object, found: dict[str, T]) -> T | None:
     if not isinstance(address, str) or not address.startswith(SCHEME):
         return None
     if address not in found:

@@ -6,7 +6,7 @@ A deserializer runs on the first access to `payload`, in the thread or event loo
 import json as _json
 from collections.abc import Callable, Mapping
 from traceback import walk_tb
-from typing import TYPE_CHECKING, Any, TypeVar, overload
+from typing import TYPE_CHECKING, Any, overload
 from urllib.parse import urlsplit
 
 from totalorder.errors import EnvironmentProblem
@@ -16,7 +16,6 @@ from totalorder.subscriber.redaction import causes_of
 if TYPE_CHECKING:
     from confluent_kafka.serialization import SerializationContext
 
-P = TypeVar("P")
 _UNKNOWN_SCHEMA = 40403
 """The registry's error code for an id that it does not have. A proxy's 404 has no such code."""
 
@@ -34,7 +33,7 @@ def json(event: Event) -> Any:
 
 
 @overload
-def msgspec(types: type[P]) -> Callable[[Event], P]: ...
+def msgspec[P](types: type[P]) -> Callable[[Event], P]: ...
 @overload
 def msgspec(types: Mapping[str, Any]) -> Callable[[Event], Any]: ...
 def msgspec(types: Any) -> Callable[[Event], Any]:
@@ -83,7 +82,7 @@ class _MsgspecDeserializer:
         return msgspec, (self._types,)
 
 
-def confluent(
+def confluent[P](
     deserializer: "Callable[[bytes | None, SerializationContext], P]", *, key: bool = False
 ) -> Callable[[Event], P]:
     """Adapt a confluent-kafka deserializer for Avro, Protobuf or JSON with a schema registry.

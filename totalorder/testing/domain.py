@@ -324,7 +324,7 @@ class MemoryDomain:
                     self._sync(self._running(), deadline)
                 elif time.monotonic() >= deadline:
                     raise SyncTimeout("The service has not ended", remedy="Make it return when its subscriber stops")
-            except (SyncTimeout, _Bug):
+            except SyncTimeout, _Bug:
                 self._crash(first)
                 raise
             except Error:  # the service has ended or failed, and raises its own error

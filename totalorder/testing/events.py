@@ -2,13 +2,12 @@
 
 import json
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any, TypeVar, overload
+from typing import Any, overload
 
 from totalorder.errors import SettingsError
 from totalorder.subscriber.event import Event, TypedEvent
 from totalorder.subscriber.position import Position
 
-P = TypeVar("P")
 Headers = Mapping[str, str | bytes | None] | Iterable[tuple[str, str | bytes | None]]
 _TIMESTAMP_MS = 1_700_000_000_000
 _ORIGIN = Position("test", "memory", 0)
@@ -38,7 +37,7 @@ def encoded_headers(headers: Headers) -> tuple[tuple[str, bytes | None], ...]:
 
 
 @overload
-def make_event(
+def make_event[P](
     topic: str, value: object = None, *, deserializer: Callable[[Event], P], **rest: Any
 ) -> TypedEvent[P]: ...
 @overload

@@ -17,9 +17,8 @@ from concurrent.futures import ThreadPoolExecutor
 from importlib.machinery import ModuleSpec
 from pathlib import Path
 from types import CellType, CodeType, FunctionType, ModuleType
-from typing import Any, TypeVar
+from typing import Any
 
-T = TypeVar("T")
 _MARK = "TOTALORDER_CHECK_PROCESS"
 _TIMEOUT_S = 120.0
 _AT_ONCE = 4
@@ -35,7 +34,7 @@ def is_child() -> bool:
     return _MARK in os.environ
 
 
-def call_with_hash_seeds(
+def call_with_hash_seeds[T](
     function: Callable[[], T], seeds: Sequence[int], prepare: Callable[[], None] | None = None
 ) -> list[T]:
     """Return the function's result for each seed. `prepare` runs before its imports. Raises ProcessFailed."""

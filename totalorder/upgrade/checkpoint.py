@@ -85,7 +85,7 @@ class Checkpoint:
     def _json(self, name: str) -> dict[str, Any]:
         try:
             return dict(json.loads(self._text(name)))
-        except (ValueError, TypeError):
+        except ValueError, TypeError:
             raise StateError(f"Checkpoint file is damaged: {self._where}/{name}", remedy=_RESTORE) from None
 
     # --- reading the old state ----------------------------------------------------------------------------------------

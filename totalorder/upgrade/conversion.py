@@ -7,7 +7,7 @@ from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import numpy as np
 
@@ -24,7 +24,6 @@ from totalorder.sequencer.wire.stamps_codec import encode_stamps
 from totalorder.upgrade import formats
 from totalorder.upgrade.formats import OldBatch, TopicIds
 
-A = TypeVar("A", bound=Answer)
 _NEWEST = "Use the checkpoint that the job last ran with"
 
 
@@ -252,7 +251,7 @@ class RecordConversion:
         if replay != answer:
             raise _not_replayable(answer.batch)
 
-    def _moved(self, answer: A) -> A:
+    def _moved[A: Answer](self, answer: A) -> A:
         if not isinstance(answer, Grant):
             return answer
         ends = {
@@ -273,7 +272,7 @@ class RecordConversion:
                 continue
             try:
                 yield NewRecord(key, encode_saved(self._position(value)))
-            except (WireError, KeyError):
+            except WireError, KeyError:
                 yield NewRecord(key, value)
 
     def _position(self, value: bytes) -> SavedPosition:

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import accumulate, pairwise, repeat
 from operator import itemgetter
-from typing import NamedTuple, Protocol, TypeVar
+from typing import NamedTuple, Protocol
 
 import numpy as np
 import numpy.typing as npt
@@ -242,10 +242,7 @@ class Timestamped(Protocol):
     def timestamp_ms(self) -> int: ...
 
 
-R = TypeVar("R", bound=Timestamped)
-
-
-def slice_order_with_tau(piece: Slice, records: Mapping[Source, Sequence[R]]) -> list[tuple[int, R]]:
+def slice_order_with_tau[R: Timestamped](piece: Slice, records: Mapping[Source, Sequence[R]]) -> list[tuple[int, R]]:
     """Returns the events of a slice that is not a backlog in their final order, each with its τ.
 
     `records` has, for any of the slice's event partitions, all committed records of its range in offset order. The sort

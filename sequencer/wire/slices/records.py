@@ -300,7 +300,7 @@ def _late(listed: Any) -> tuple[LatePartition, ...]:
             _check_text(topic, MAX_KAFKA_TOPIC_CHARS)
             _check_number(partition, 0, MAX_CUT_SOURCES)
             _check_number(time_ms, 0, MAX_TIME_MS)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return ()
     return late[-MAX_LATE:]
 

@@ -59,7 +59,7 @@ def portable_outputs(sql: str, values: Mapping[str, str] = {}) -> tuple[Output, 
         select = sqlglot.parse_one(without_comments(sql), read="spark")
         _check_tokens(sql, select)
         return _Select(select, values).outputs
-    except (_NotPortableError, sqlglot.errors.SqlglotError, RecursionError):
+    except _NotPortableError, sqlglot.errors.SqlglotError, RecursionError:
         return None
 
 

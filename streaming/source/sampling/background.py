@@ -3,15 +3,13 @@
 import time
 from collections.abc import Callable
 from threading import Lock, Thread
-from typing import Generic, TypeVar
 
 from totalorder.common.backoff import backoff_s
 
-T = TypeVar("T")
 FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.05, 1.0
 
 
-class BackgroundCall(Generic[T]):
+class BackgroundCall[T]:
     """Runs a call in a background thread that is never joined."""
 
     def __init__(self, call: Callable[[], T], *, unwanted: Callable[[T], None] = lambda _: None) -> None:

@@ -19,7 +19,6 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import lru_cache, partial
 from threading import Event, Lock, Thread
-from typing import TypeVar
 
 import numpy as np
 import structlog
@@ -63,8 +62,6 @@ from totalorder.streaming.source.sampling.policy import (
 )
 from totalorder.streaming.source.sampling.route import Route
 from totalorder.streaming.source.sampling.settings import SamplerSettings
-
-T = TypeVar("T")
 
 _STOP_S = 10.0
 _SLICE_S = 0.05
@@ -404,7 +401,7 @@ class OffsetSampler:
                 return True
         return False
 
-    def _ask_all(
+    def _ask_all[T](
         self, api: Api, encode: Callable[[int], bytes], decode: Callable[[bytes, int], T], only: Address | None = None
     ) -> list[T]:
         """Sends a request to each responsive broker, or to `only` one. Both functions take the request's version."""

@@ -250,7 +250,7 @@ def _headers(name: str, headers: Mapping[str, bytes], decode: Callable[[dict[str
     def decode_text(data: bytes) -> None:
         try:
             header_values = dict(parse_json(data, 1_000_000).items())
-        except (ValueError, AttributeError):
+        except ValueError, AttributeError:
             raise WireError("these are no headers") from None
         decode({key: str(value).encode(errors="replace") for key, value in header_values.items()})
 
@@ -308,7 +308,7 @@ def _parked() -> Target:
             key = "/".join(
                 str(head[name]) for name in ("id", "kafka_topic", "topic_id", "partition", "offset")
             ).encode()
-        except (KeyError, TypeError, ValueError, RecursionError):
+        except KeyError, TypeError, ValueError, RecursionError:
             key = b"s/a/i/0/4"
         headers = (("h", b""), (KEY_HEADER, b"k"), (HEADER, value))
         record = Record("parking", 0, 0, key, b"", headers, 0)

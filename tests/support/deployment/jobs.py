@@ -55,7 +55,7 @@ class Job(SequencerProcess):
         for line in dropwhile(lambda line: not line.startswith("{"), list(self.lines)):
             try:
                 json.loads(line)["event"]
-            except (ValueError, TypeError, KeyError):
+            except ValueError, TypeError, KeyError:
                 found.append(line)
         return found
 

@@ -151,7 +151,7 @@ def _is_stored(url: str) -> bool:
     direct = urllib.request.build_opener(urllib.request.ProxyHandler({}))
     try:
         direct.open(urllib.request.Request(url, data=b"x" * 4096, method="PUT"), timeout=60).close()
-    except (urllib.error.URLError, OSError):
+    except urllib.error.URLError, OSError:
         return False
     return True
 

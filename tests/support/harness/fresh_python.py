@@ -79,9 +79,8 @@ class FreshPython:
 
     def _link(self, package: importlib.metadata.Distribution) -> None:
         site = Path(str(package.locate_file("")))
-        # For packages that an old pip installed with setup.py, Python 3.11.2 lists the sources but not the metadata.
         names = {file.parts[0] for file in package.files or ()} - {"..", "__pycache__"}
-        for path in (*(site / name for name in names), *site.glob(f"{package.name}-*.egg-info")):
+        for path in (site / name for name in names):
             link = self.site / path.name
             if path.exists() and not link.exists():
                 link.symlink_to(path)

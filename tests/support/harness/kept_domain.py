@@ -125,7 +125,6 @@ def catch_up(settings: LineageSettings, spark: Any) -> None:
 def unpacked(archive: Path, root: Path) -> KeptDomain:
     """Unpack an archived domain under `root`."""
     with tarfile.open(archive) as packed:
-        packed.extraction_filter = getattr(tarfile, "data_filter", None)  # since Python 3.11.4; Debian 12 has 3.11.2
         packed.extractall(root)
     return KeptDomain(root=root)
 

@@ -6,7 +6,7 @@ of algorithms 3 and 4: an event is deliverable when its age exceeds `ttl_rounds`
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import Any, TypeAlias
+from typing import Any
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -18,7 +18,7 @@ class EptoEvent:
     sequence: int
 
 
-Key: TypeAlias = Callable[[EptoEvent], Any]
+type Key = Callable[[EptoEvent], Any]
 
 
 def by_ts_alone(event: EptoEvent) -> int:

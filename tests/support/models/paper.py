@@ -27,12 +27,11 @@ import operator
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TypeAlias
 
-Timestamp: TypeAlias = dict[str, int | None]
+type Timestamp = dict[str, int | None]
 """Topic to sequence number, None (the paper's bottom) until the topic's manager has filled it in."""
 
-Rule: TypeAlias = Callable[[int, int], bool]
+type Rule = Callable[[int, int], bool]
 """(the subscriber's number, the timestamp's number) -> may the event pass? The paper's is equality."""
 
 
@@ -58,7 +57,7 @@ class Notification:
     dummy: bool = False
 
 
-Send: TypeAlias = Callable[[str, str, Message], None]
+type Send = Callable[[str, str, Message], None]
 """(source, target, message)"""
 
 

@@ -17,7 +17,7 @@ import random
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from totalorder.sequencer.wire.stamps import KafkaTopic
 
@@ -45,11 +45,11 @@ class Loss:
     count: int
 
 
-Item: TypeAlias = Event | Change | Loss
-Rule: TypeAlias = Callable[[int, int], bool]
+type Item = Event | Change | Loss
+type Rule = Callable[[int, int], bool]
 """(sub_LC's number, the entry) -> may the event pass? Ours is `>=`."""
 
-Intervals: TypeAlias = Sequence[tuple[int, frozenset[str]]]
+type Intervals = Sequence[tuple[int, frozenset[str]]]
 """[(p, topics)]: the set in force for positions after p, up to and including the next pair's p."""
 
 

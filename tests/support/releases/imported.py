@@ -19,7 +19,6 @@ _SOURCES = Path(__file__).resolve().parents[2] / "fixtures" / "subscribers"
 def unpack(release: str, folder: Path) -> None:
     """Make `folder` an entry of PYTHONPATH that has a release."""
     with tarfile.open(_SOURCES / f"{release}.tar.xz") as packed:
-        packed.extraction_filter = getattr(tarfile, "data_filter", None)  # since Python 3.11.4
         packed.extractall(folder)
     (folder / "sequencer").rename(folder / "totalorder" / "sequencer")
 

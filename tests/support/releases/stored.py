@@ -42,7 +42,6 @@ class StoredDomain:
             root / d for d in ("", "broker", "checkpoint", "tables")
         )
         with tarfile.open(RELEASES / name / "domain.tar.xz") as packed:
-            packed.extraction_filter = getattr(tarfile, "data_filter", None)  # since Python 3.11.4
             packed.extractall(root)
         self.story = json.loads((root / "story.json").read_text(encoding="utf-8"))
         self.fixed = json.loads((self.checkpoint / "domain.json").read_text(encoding="utf-8"))["fixed"]

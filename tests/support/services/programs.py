@@ -490,7 +490,7 @@ class SessionProgram(Program):
                     post = self._choose(session, self.Post, number)
                     seen.append(self._act(session, action, author, post, number, word))
                     self._end(session, end, nested)
-            except (sa.exc.IntegrityError, sa.exc.OperationalError):  # MariaDB reports a CHECK as the second
+            except sa.exc.IntegrityError, sa.exc.OperationalError:  # MariaDB reports a CHECK as the second
                 if end not in ("catch", "nested"):
                     raise
                 if end == "catch" or not session.is_active:

@@ -152,7 +152,7 @@ class Lives:
             process.idle = False
             work()
             process.idle = True
-        except (SimCrash, GreenletExit):
+        except SimCrash, GreenletExit:
             process.ended = process.ended or "killed"
         except (Fenced, SubscriptionEnded, Rejected, BrokerUnavailable, SequencerUnavailable, *locked) as error:
             process.ended = type(error).__name__

@@ -4,7 +4,7 @@ import random
 import sqlite3
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from greenlet import GreenletExit, greenlet
 
@@ -18,10 +18,7 @@ if TYPE_CHECKING:
     from sim.simulation import Simulation
 
 
-Handing = TypeVar("Handing", Event, Event | Lost)
-
-
-def polled(subscriber: Subscriber[Handing], rng: random.Random) -> list[Handing]:
+def polled[Handing: (Event, Event | Lost)](subscriber: Subscriber[Handing], rng: random.Random) -> list[Handing]:
     """Return the result of one call of either `poll` or `poll_batch`."""
     timeout_s = rng.choice([0, 0.05])
     if rng.random() < 0.5:

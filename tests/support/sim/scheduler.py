@@ -2,7 +2,7 @@
 
 import random
 from collections.abc import Callable
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 from greenlet import getcurrent, greenlet
 
@@ -13,10 +13,7 @@ class Alive(Protocol):
     run: greenlet | None
 
 
-P = TypeVar("P", bound=Alive)
-
-
-class Turns(Generic[P]):
+class Turns[P: Alive]:
     """The processes of a run. `alive` lists those that have started and not ended."""
 
     def __init__(self, rng: random.Random) -> None:

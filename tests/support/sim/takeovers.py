@@ -201,7 +201,7 @@ class TakeoverSimulation:
             if self.rng.random() < 0.7:
                 assert contender.subscriber is not None
                 contender.subscriber.close()
-        except (Fenced, Rejected, GreenletExit):
+        except Fenced, Rejected, GreenletExit:
             pass
 
     def make(self, contender: Contender) -> None:

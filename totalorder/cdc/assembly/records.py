@@ -216,7 +216,7 @@ def _columns(schema: object) -> Schema | None:
 def _unreadable_json(event: Event, data: bytes, error: Exception) -> UnsupportedRecord:
     try:
         return _unexpected(event, msgspec.json.decode(data), error)
-    except (ValueError, msgspec.MsgspecError, RecursionError):
+    except ValueError, msgspec.MsgspecError, RecursionError:
         what = "starts with a schema registry's magic byte" if data[:1] == b"\0" else f"is not JSON ({error})"
         return UnsupportedRecord(
             f"Unknown encoding: record {record_id(event)} {what}",

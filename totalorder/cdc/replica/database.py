@@ -26,7 +26,7 @@ def _engine_of(text: str, role: str) -> Engine:
     flag, urls = ("--source", _URL) if role == "source" else ("--to", f"{_URL} or sqlite:///FILE")
     try:
         url = make_url(text)
-    except (ArgumentError, ValueError):
+    except ArgumentError, ValueError:
         raise SettingsError(f"Invalid {role}: {flag} is not a database URL", remedy=urls) from None
     if url.drivername in ("postgres", "postgresql", "postgresql+psycopg"):
         return create_engine(url.set(drivername="postgresql+psycopg", query={**_POSTGRES_DEFAULTS, **url.query}))

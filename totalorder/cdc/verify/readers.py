@@ -17,7 +17,7 @@ from totalorder.errors import Error
 from totalorder.subscriber.redaction import message_of
 
 Key = Sequence[str | None]
-Rows = Generator[Sequence[Any], None, None]
+Rows = Generator[Sequence[Any]]
 
 _LOCK_TIMEOUT_MS = 60_000
 _SESSION = {

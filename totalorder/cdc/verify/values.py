@@ -37,7 +37,7 @@ def normalizer(column: Column, *, with_sqlite: bool) -> Normalize | None:
 def _tolerantly(normalize: Normalize, value: Any) -> str:
     try:
         return normalize(value)
-    except (ValueError, TypeError, AttributeError, ArithmeticError, RecursionError):
+    except ValueError, TypeError, AttributeError, ArithmeticError, RecursionError:
         return _text(value)  # SQLite accepts any value in any column.
 
 

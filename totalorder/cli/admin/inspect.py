@@ -6,7 +6,7 @@ from collections import Counter, deque
 from collections.abc import Iterable, Iterator, Sequence
 from heapq import merge
 from itertools import groupby, islice
-from typing import TYPE_CHECKING, Annotated, TypeVar
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -31,7 +31,6 @@ if TYPE_CHECKING:
     from totalorder.sequencer.wire.control import Answer, Retired, Skipped
     from totalorder.sequencer.wire.stamps import Source, StampedBatch
 
-T = TypeVar("T")
 _ENTRIES_SHOWN = 12
 _MAX_SHOWN = 20
 
@@ -100,7 +99,7 @@ def run(
         transport.close()
 
 
-def _some(all_: Iterator[T], limit: int | None, last: int | None) -> Iterable[T]:
+def _some[T](all_: Iterator[T], limit: int | None, last: int | None) -> Iterable[T]:
     """Returns the first `limit` or the last `last` items, without holding more in memory."""
     return islice(all_, limit or _MAX_SHOWN) if last is None else deque(all_, maxlen=last)
 

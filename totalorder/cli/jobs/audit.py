@@ -260,7 +260,7 @@ def time_of(flag: str, text: str) -> datetime:
         if not text.isdecimal():
             time = datetime.fromisoformat(text)
             return time if time.tzinfo else time.replace(tzinfo=UTC)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         pass
     raise SettingsError(
         f"Invalid time: {flag} {text}", remedy="Give a time such as 2026-11-01T12:00, or an age such as 30m, 12h or 90d"

@@ -61,7 +61,7 @@ def failures_exit_2() -> Iterator[None]:
     """Turns every failure into a SettingsError, because the usual exit code, 1, means that an audit is violated."""
     try:
         yield
-    except (typer.Exit, BrokenPipeError, SettingsError):
+    except typer.Exit, BrokenPipeError, SettingsError:
         raise
     except Exception as error:
         # A smaller extra may have the first missing package too, but only this one has all that the queries need.

@@ -1,7 +1,7 @@
 """The messages that members exchange. Each fits into one datagram and is useful without any other."""
 
 from collections.abc import Iterable, Iterator, Sequence
-from typing import Annotated, TypeVar
+from typing import Annotated
 
 from msgspec import Meta, Struct
 
@@ -13,7 +13,6 @@ PART_BYTES = 1000
 Address = tuple[str, int]
 Number = Annotated[int, Meta(ge=0, le=MAX_SOURCE)]
 PlaceKey = tuple[Number, Number, Number]
-_Item = TypeVar("_Item")
 
 _ENTRY_OVERHEAD = 36
 _ENTRIES_BYTES = 1100
@@ -144,7 +143,7 @@ def is_link_local(host: str) -> bool:
     return host.startswith(("fe8", "fe9", "fea", "feb")) and host.find(":") == 4
 
 
-def chunks(items: list[_Item], size: int) -> Iterator[list[_Item]]:
+def chunks[Item](items: list[Item], size: int) -> Iterator[list[Item]]:
     """Yield consecutive slices of at most `size` items."""
     for start in range(0, len(items), size):
         yield items[start : start + size]

@@ -6,9 +6,6 @@ equal timestamps in different orders.
 
 import math
 from heapq import heappop, heappush
-from typing import Generic, TypeVar
-
-Key = TypeVar("Key", bound=tuple[int, ...])
 
 
 def fanout(members: int) -> int:
@@ -22,7 +19,7 @@ def fanout(members: int) -> int:
     return min(members - 1, math.ceil(2 * math.e * math.log(members) / math.log(math.log(members))))
 
 
-class OrderQueue(Generic[Key]):
+class OrderQueue[Key: tuple[int, ...]]:
     """Holds event keys until they are stable and releases them in order.
 
     The queue does not remember released keys, so the caller must not add a key again after its release.

@@ -66,7 +66,7 @@ def decode_checkpoint(
             )
         vector = {int(source, 16): int(sequence) for source, sequence in latest.items()}
         owner, total, last = summary["group"], summary["sum"], Place.parse(str(summary["last"]))
-    except (KeyError, TypeError, ValueError, RecursionError):
+    except KeyError, TypeError, ValueError, RecursionError:
         raise StateError(
             f"Gateway checkpoint is damaged: {name} has records that no gateway wrote", remedy=NEW_TOPIC_REMEDY
         ) from None

@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable, Mapping
 from concurrent.futures import Future, wait
 from functools import partial
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from totalorder.edge.node import GatewayPort
 from totalorder.edge.uplink import formats
@@ -27,7 +27,6 @@ from totalorder.errors import BrokerUnavailable, Error, Fenced, SettingsError
 if TYPE_CHECKING:
     from totalorder.edge.uplink.session import KafkaSession
 
-T = TypeVar("T")
 
 MAX_TOPIC_CHARS = 249 - len(formats.NAME_PREFIX)
 MAX_TIMEOUT_S = 900
@@ -152,7 +151,7 @@ class _Candidate:
                 self._port.report_checkpoint(gateway.checkpoint.vector)
                 self._count(action)
 
-    def _call(self, blocking: Callable[[], T]) -> T:
+    def _call[T](self, blocking: Callable[[], T]) -> T:
         """Runs a Kafka call in a daemon thread, so that neither a stop nor a retry waits for a call that hangs."""
         result: Future[T] = Future()
 

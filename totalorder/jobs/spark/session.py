@@ -30,7 +30,7 @@ from totalorder.jobs.spark.supplied import apply as apply
 from totalorder.jobs.spark.worker_errors import text_of
 from totalorder.kafka.config import aws_region
 from totalorder.local.class_archives import archive_options
-from totalorder.local.jars import jar_paths, temporary_dir, spark_java
+from totalorder.local.jars import jar_paths, spark_java, temporary_dir
 from totalorder.local.java import QUICK_COMPILER
 from totalorder.local.spark_versions import connect_refused, spark_version
 

@@ -175,7 +175,7 @@ def _number(configs: Mapping[str, str], key: str) -> int | None:
     """Returns a numeric config, with -1 as the largest number. The broker reports a value that is not a number."""
     try:
         number = int(configs[key])
-    except (KeyError, ValueError, TypeError):
+    except KeyError, ValueError, TypeError:
         return None
     return _FOREVER if number < 0 else number
 

@@ -212,7 +212,7 @@ def python_arguments(pem: Mapping[str, str], *, check_hostname: bool) -> dict[st
     """
     by_name = {CA_FILE: "ssl_cafile", CERTIFICATE_FILE: "ssl_certfile", KEY_FILE: "ssl_keyfile"}
     by_name[PASSWORD] = "ssl_password"
-    if pem.keys() <= by_name.keys():  # kafka-python 3.0.12 fails on its own argument for a revocation list.
+    if pem.keys() <= by_name.keys():  # kafka-python 3.0.13 fails on its own argument for a revocation list.
         return {by_name[name]: value for name, value in pem.items()}
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version, context.check_hostname = ssl.TLSVersion.TLSv1_2, check_hostname
@@ -282,7 +282,7 @@ def _for_java(key_text: str, chain_text: str, password: str | None) -> tuple[str
         secret = password.encode() if password and _ENCRYPTED.search(key_text) else None
         key = load_pem_private_key(key_text.encode(), secret)
         first, *others = load_pem_x509_certificates(chain_text.encode())
-    except (ValueError, UnsupportedAlgorithm):
+    except ValueError, UnsupportedAlgorithm:
         raise SettingsError(
             "Cannot load the client key or its certificate: one is damaged, or the password is wrong",
             remedy=f"Check them and kafka.{PASSWORD}.",

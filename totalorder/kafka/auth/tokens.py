@@ -123,7 +123,7 @@ def _expiry(value: str) -> float:
     """Returns the `exp` claim of a JWT, or the end of the default lifetime for any other token."""
     try:
         return float(json.loads(base64.urlsafe_b64decode(value.split(".")[1] + "=="))["exp"])
-    except (ValueError, LookupError, TypeError, OverflowError, RecursionError):
+    except ValueError, LookupError, TypeError, OverflowError, RecursionError:
         return time.time() + _DEFAULT_LIFETIME_S
 
 
@@ -184,7 +184,7 @@ def _request(login: OidcLogin) -> urllib.request.Request:
 def _json_object(body: bytes) -> dict[str, Any]:
     try:
         content = json.loads(body)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return {}
     return content if isinstance(content, dict) else {}
 
@@ -193,7 +193,7 @@ def _oauth_error(response: urllib.error.HTTPError) -> str:
     """Returns the standard error fields of a response as a suffix. Other content could repeat the secret."""
     try:
         content = _json_object(response.read(MAX_RESPONSE_BYTES))
-    except (OSError, http.client.HTTPException):
+    except OSError, http.client.HTTPException:
         return ""
     text = ": ".join(content[key] for key in ("error", "error_description") if isinstance(content.get(key), str))
     return f" ({text[:300]!r})" if text else ""

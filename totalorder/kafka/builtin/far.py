@@ -6,7 +6,7 @@ each offset, and connect that client only for what else it does, such as explain
 
 import time
 from collections.abc import Callable, Collection, Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 from totalorder.errors import BrokerUnavailable, Error
 from totalorder.kafka.base_transport import TopicDescription
@@ -19,7 +19,6 @@ from totalorder.kafka.kafka_python.connections import failure_of
 from totalorder.kafka.topic_ids import NamedPartition
 from totalorder.kafka.transport import Partition
 
-T = TypeVar("T")
 _START_S = 15.0
 
 
@@ -97,7 +96,7 @@ class FarTransport(BuiltinTransport):
         self._lazy = _LazyAdmin(lambda: self._timed(connect))
         return self._lazy
 
-    def _timed(self, request: Callable[[], T]) -> T:
+    def _timed[T](self, request: Callable[[], T]) -> T:
         """Count a request without a response towards the outage timeout."""
         asked = time.monotonic()
         try:
@@ -106,7 +105,7 @@ class FarTransport(BuiltinTransport):
             self._outage.missed(asked, error.what)
             raise
 
-    def _quickly(self, request: Callable[[], T], otherwise: Callable[[], T]) -> T:
+    def _quickly[T](self, request: Callable[[], T], otherwise: Callable[[], T]) -> T:
         """After any other error, the admin client repeats the request. It raises the errors that callers know."""
         try:
             return self._timed(request)

@@ -6,7 +6,6 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import closing, suppress
 from functools import lru_cache, partial
 from threading import RLock
-from typing import TypeVar
 
 import numpy as np
 import numpy.typing as npt
@@ -39,7 +38,6 @@ from totalorder.kafka.connection.protocol import (
 from totalorder.kafka.kafka_python.connections import SILENT_S
 
 Ints = npt.NDArray[np.int64]
-T = TypeVar("T")
 Asked = Sequence[tuple[str, int]]
 """Distinct (topic, partition) pairs."""
 
@@ -188,7 +186,7 @@ class MetadataClient:
 
     # --- requests -----------------------------------------------------------------------------------------------------
 
-    def _again(self, ask: Callable[[float], T]) -> T:
+    def _again[T](self, ask: Callable[[float], T]) -> T:
         """Retries `ask` with backoff, passing it the remaining seconds."""
         until_s = time.monotonic() + self._timeout_s
         failures = 0
@@ -260,7 +258,7 @@ class MetadataClient:
             left.remove(address := min(left, key=self._rank))
             try:
                 cluster = self._request_metadata([address], names, each_s, is_brief=is_brief)[address]
-            except (_TransientError, BrokerUnavailable, ResponseError):
+            except _TransientError, BrokerUnavailable, ResponseError:
                 self._turn += 1  # The next request starts with the next broker too.
                 self._failed.add(address)
                 if not left or time.monotonic() >= until_s:

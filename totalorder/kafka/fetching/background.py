@@ -4,13 +4,11 @@ import time
 from collections.abc import Callable
 from concurrent.futures import Future
 from threading import Thread
-from typing import Generic, TypeVar
 
-T = TypeVar("T")
 _LAST_S = 0.3
 
 
-class Background(Generic[T]):
+class Background[T]:
     """A call that has started."""
 
     def __init__(self, name: str, call: Callable[[], T]) -> None:

@@ -189,7 +189,7 @@ class FetchSession:
                 at += 1
             if key != FETCH or tags or answer[at] or at + 1 != len(answer):
                 return None
-        except (LookupError, struct.error, ResponseError):
+        except LookupError, struct.error, ResponseError:
             return None
         return session_id, new_tuple(Response, (throttle_ms, error, list(replies.values())))
 

@@ -5,16 +5,14 @@ The functions take an admin client and raise kafka-python's errors, so call them
 
 import time
 from collections.abc import Collection, Iterable, Mapping
-from typing import TypeAlias, TypeVar
 
 from kafka import KafkaAdminClient, TopicPartition
 from kafka.admin import ConfigResource, ConfigResourceType
 from kafka.errors import UnknownError
 
-Admin: TypeAlias = KafkaAdminClient
+type Admin = KafkaAdminClient
 EARLIEST, LATEST = -2, -1
 """Kafka's special timestamps for the start and the end of a log."""
-P = TypeVar("P", bound=tuple[str, int])
 _LOOKUP_S, _RETRY_S = 3.0, 0.1
 
 
@@ -37,7 +35,9 @@ def set_topic_configs(
     return {name: str(result) for name, result in results.items() if result != "OK"}
 
 
-def offsets(admin: Admin, partitions: Collection[P], time_ms: int, *, committed: bool = False) -> dict[P, int]:
+def offsets[P: tuple[str, int]](
+    admin: Admin, partitions: Collection[P], time_ms: int, *, committed: bool = False
+) -> dict[P, int]:
     """Returns each partition's first offset with at least this timestamp, or -1 if it has none.
 
     With `committed`, LATEST is the last stable offset, which an open transaction holds back.
@@ -54,6 +54,6 @@ def offsets(admin: Admin, partitions: Collection[P], time_ms: int, *, committed:
         time.sleep(_RETRY_S)
 
 
-def trim(admin: Admin, before: Mapping[P, int]) -> None:
+def trim[P: tuple[str, int]](admin: Admin, before: Mapping[P, int]) -> None:
     """Deletes the records before an offset from each partition."""
     admin.delete_records({TopicPartition(*at): offset for at, offset in before.items()})

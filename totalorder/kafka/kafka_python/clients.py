@@ -5,7 +5,7 @@ import re
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
-from typing import Any, TypeAlias
+from typing import Any
 
 from kafka import KafkaAdminClient, KafkaConsumer, KafkaProducer, TopicPartition
 from kafka.errors import (
@@ -27,7 +27,7 @@ from totalorder.kafka.connection.idle import IdlePolicy
 from totalorder.kafka.errors import is_outage, unavailable
 from totalorder.kafka.kafka_python import connections, oauth
 
-Producer: TypeAlias = KafkaProducer
+type Producer = KafkaProducer
 CONNECT_TIMEOUT_S, CLOSE_TIMEOUT_S = 10.0, 30.0
 _PLAIN = "PLAINTEXT"
 
@@ -44,7 +44,7 @@ _DEFAULTS: dict[Role, dict[str, object]] = {
 # With kafka-python's default of 30 s, a client would be slow to reconnect to a restarted broker.
 _RECONNECT_BACKOFF_MAX_MS = 1000
 _NEVER_MS = (1 << 31) - 1
-"""An effectively infinite delivery timeout. In kafka-python 3.0.12, a producer that expires a record it has already
+"""An effectively infinite delivery timeout. In kafka-python 3.0.13, a producer that expires a record it has already
 sent drops its producer id, never requests another and stops sending. The caller decides how long to wait instead."""
 
 # Without a handler, Python prints the library's warnings to stderr, one for each failed connection attempt.
@@ -108,7 +108,7 @@ def admin(
 class _Producer(KafkaProducer):  # type: ignore[misc]
     """A producer whose `close` has a timeout, also at the end of a `with` block, and then drops unsent records.
 
-    kafka-python 3.0.12 raises on timeout and leaks its thread and connections. Without a timeout it waits forever.
+    kafka-python 3.0.13 raises on timeout and leaks its thread and connections. Without a timeout it waits forever.
     """
 
     def __init__(self, **configuration: Any) -> None:
@@ -132,7 +132,7 @@ class _Producer(KafkaProducer):  # type: ignore[misc]
 
 
 class _Admin(KafkaAdminClient):  # type: ignore[misc]
-    """An admin client that looks up the controller again after a failure. 3.0.12 would keep using one that is down."""
+    """An admin client that looks up the controller again after a failure. 3.0.13 would keep using one that is down."""
 
     _controller_id: int | None
 
@@ -170,7 +170,7 @@ class _Admin(KafkaAdminClient):  # type: ignore[misc]
         return led
 
     async def _describe_cluster(self) -> Any:
-        """Falls back to a metadata request, because 3.0.12 expects a field that the oldest response version lacks."""
+        """Falls back to a metadata request, because 3.0.13 expects a field that the oldest response version lacks."""
         try:
             return await super()._describe_cluster()
         except KeyError:

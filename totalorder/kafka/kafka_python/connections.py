@@ -203,7 +203,7 @@ class Connections(KafkaConnectionManager):  # type: ignore[misc]
                 connection.close(KafkaConnectionError(f"the broker at {host}:{port} does not respond"))
 
     def _leave_moved(self, cluster: Any) -> None:
-        """Closes the connections to the former addresses of brokers. kafka-python 3.0.12 would keep using them."""
+        """Closes the connections to the former addresses of brokers. kafka-python 3.0.13 would keep using them."""
         for broker in cluster.brokers():
             address = self._opened.get(node := broker.node_id, [None])[0]
             if address not in (None, (broker.host, broker.port)):
@@ -219,7 +219,7 @@ class Connections(KafkaConnectionManager):  # type: ignore[misc]
     async def _connect(
         self, node: Any, conn: Any, reset_backoff_on_connect: bool = True, timeout_at: float | None = None
     ) -> None:
-        """Backs off after a refused login. kafka-python 3.0.12 would reconnect at once, also at a rate limit."""
+        """Backs off after a refused login. kafka-python 3.0.13 would reconnect at once, also at a rate limit."""
         self.record_logins(conn)
         await super()._connect(node, conn, reset_backoff_on_connect=False, timeout_at=timeout_at)
         if isinstance(conn.init_future.exception, LoginRefusedForNow):
@@ -237,7 +237,7 @@ class Connections(KafkaConnectionManager):  # type: ignore[misc]
             self.failure = cause_of(error, self._logins)
 
     async def _build_transport(self, node: Any, timeout_at: float) -> Any:
-        """Adds a timeout, because kafka-python 3.0.12 waits forever for a TLS handshake."""
+        """Adds a timeout, because kafka-python 3.0.13 waits forever for a TLS handshake."""
         timer = self._net.call_at(timeout_at, self._giving_up(self._net._current))
         try:
             transport = await super()._build_transport(node, timeout_at=timeout_at)
@@ -299,7 +299,7 @@ def _noting_throttling(handle: Callable[[Any], None]) -> Callable[[Any], None]:
 
 
 def _data_first(receive: Callable[[], tuple[bytes, object]]) -> Callable[[], tuple[bytes, object]]:
-    """Keeps data that arrives with a disconnect, such as the reason for a rejected login. 3.0.12 would drop it."""
+    """Keeps data that arrives with a disconnect, such as the reason for a rejected login. 3.0.13 would drop it."""
 
     def received() -> tuple[bytes, object]:
         data, error = receive()

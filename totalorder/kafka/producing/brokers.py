@@ -5,7 +5,7 @@ import time
 from collections.abc import Callable, Collection, Mapping, Set
 from contextlib import suppress
 from functools import cache
-from typing import Any, TypeVar
+from typing import Any
 
 from kafka.errors import InvalidTopicError, UnknownTopicOrPartitionError, for_code
 from kafka.protocol import admin, consumer, metadata, producer
@@ -18,7 +18,6 @@ from totalorder.kafka.fetching.routes import is_transient
 from totalorder.kafka.kafka_python.connections import SILENT_S
 from totalorder.kafka.topic_ids import NamedPartition
 
-T = TypeVar("T")
 REQUEST_MS = 30_000
 CONNECT_S = 5.0
 _METADATA_S = 300.0
@@ -79,7 +78,7 @@ class Brokers:
         self._turn = 0
         self._left_s = self._checked_at = self._refresh_at = 0.0
 
-    def retrying(self, attempt: Callable[[], T], timeout_s: float) -> T:
+    def retrying[T](self, attempt: Callable[[], T], timeout_s: float) -> T:
         """Repeats an attempt with fresh metadata until it succeeds. Raises its last error after the timeout."""
         self._left_s, self._checked_at, pause_s = timeout_s, time.monotonic(), _FIRST_PAUSE_S
         while True:

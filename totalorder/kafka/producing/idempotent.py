@@ -203,7 +203,7 @@ class IdempotentProducer:
     def _attempt(self, places: Sequence[NamedPartition], step: Callable[[], None]) -> None:
         try:
             step()
-        except (BrokerUnavailable, SettingsError):  # A starting broker refuses valid logins.
+        except BrokerUnavailable, SettingsError:  # A starting broker refuses valid logins.
             for at in places:
                 self._partitions[at].pause()
         except Refused as error:

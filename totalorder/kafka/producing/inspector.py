@@ -5,7 +5,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing
 from functools import cached_property
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from kafka.admin import ConfigResource, ConfigResourceType
 
@@ -15,7 +15,6 @@ from totalorder.kafka.kafka_python import admin, clients, topic_creation
 from totalorder.kafka.retry import OUTAGE_S
 from totalorder.kafka.transport import Partition, Record
 
-T = TypeVar("T")
 _REQUEST_S = 5.0
 _POLL_S = 0.1
 _RETRY_S = 0.5
@@ -53,7 +52,7 @@ class TopicInspector:
         )
         return self._clients.enter_context(closing(transport))
 
-    def _request(self, request: Callable[[], T]) -> T:
+    def _request[T](self, request: Callable[[], T]) -> T:
         deadline = time.monotonic() + self._outage_s
         while True:
             try:

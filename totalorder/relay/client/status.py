@@ -40,7 +40,7 @@ def fetch_status(relay: str, *, token: str | None = None, ca_file: Path | None =
 
     try:
         code, body = asyncio.run(fetch())
-    except (aiohttp.ContentTypeError, ValueError):
+    except aiohttp.ContentTypeError, ValueError:
         code, body = 0, None
     except (aiohttp.ClientError, OSError) as error:
         raise RelayUnavailable(

@@ -106,14 +106,14 @@ def endpoint(relay: str, path: str = "/v1/stream") -> str:
         parts = urlsplit(relay)
         if parts.scheme in _SCHEMES and parts.hostname and parts.port != 0 and not parts.query and not parts.username:
             return f"{_SCHEMES[parts.scheme]}://{parts.netloc}{parts.path.rstrip('/')}{path}"
-    except (ValueError, TypeError, AttributeError):
+    except ValueError, TypeError, AttributeError:
         pass
     raise SettingsError(f"Invalid relay address: {relay!r}", remedy="Use a URL such as ws://127.0.0.1:8470")
 
 
 async def follow(
     connector: Connector, topics: Sequence[str] | None, where: str | None, start: str, *, live: bool = False
-) -> AsyncGenerator[Update, None]:
+) -> AsyncGenerator[Update]:
     """Yield updates for ever. The first has no entries and gives the position at which reading starts.
 
     The relays are tried in turn, from a random one. A refusal is raised only when every relay has been tried, so
@@ -169,7 +169,7 @@ async def follow(
 
 async def _connection(
     http: aiohttp.ClientSession, connector: Connector, relay: str, request: ReadRequest, timeout_factor: int
-) -> AsyncGenerator[Update, None]:
+) -> AsyncGenerator[Update]:
     async with asyncio.timeout(_CONNECT_S):
         ws = await http.ws_connect(
             endpoint(relay),

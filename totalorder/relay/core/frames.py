@@ -248,7 +248,7 @@ def _set_value(event: _Event, value: bytes | None) -> None:
 def _is_shallow_json(value: bytes) -> bool:
     try:
         _check_json(value)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return False
     if value.count(b"[") + value.count(b"{") <= MAX_VALUE_DEPTH:
         return True

@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from operator import attrgetter
-from typing import NamedTuple, Protocol, TypeVar
+from typing import NamedTuple, Protocol
 
 from totalorder.relay.core.rings import Ring
 from totalorder.relay.core.spans import Entry, LossEntry
@@ -12,7 +12,6 @@ PAGE_BYTES = 256 * 1024
 """The size at which a page ends, as `size_of` counts it."""
 
 _G = attrgetter("g")
-E = TypeVar("E", bound=Entry)
 
 
 class Predicate(Protocol):
@@ -87,7 +86,7 @@ class View:
             entries.sort(key=_G)
         return Page(through, self.select(entries))
 
-    def select(self, entries: Iterable[E]) -> list[E]:
+    def select[E: Entry](self, entries: Iterable[E]) -> list[E]:
         """Return the entries that belong to the topics and pass the filter."""
         topics, where = self.topics, self.where
         if topics is not None:

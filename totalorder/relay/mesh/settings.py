@@ -75,7 +75,7 @@ def split_address(option: str, text: str) -> tuple[str, int]:
     try:
         msgspec.convert(format_address((host, port)), Address)
         host.encode("idna")
-    except (msgspec.ValidationError, UnicodeError):
+    except msgspec.ValidationError, UnicodeError:
         raise SettingsError(
             f"Invalid {option} address: {text!r}", remedy="Use an ASCII host name or an IP address"
         ) from None

@@ -6,7 +6,6 @@ Each end first sends a `Hello`. After that only the end that opened the link sen
 import asyncio
 import time
 from collections.abc import Callable
-from typing import TypeVar
 
 import msgspec
 
@@ -22,7 +21,6 @@ MAX_HELLO_BYTES = 4 * 1024
 MAX_MESSAGE_BYTES = 64 * 1024 * 1024
 
 _PROGRESS_S = 0.1
-_T = TypeVar("_T")
 
 
 class _Versioned(msgspec.Struct, frozen=True):
@@ -113,7 +111,7 @@ def decode_message(body: bytes) -> Message:
     return message
 
 
-def _decode(decoder: "msgspec.msgpack.Decoder[_T]", body: bytes) -> _T:
+def _decode[T](decoder: "msgspec.msgpack.Decoder[T]", body: bytes) -> T:
     try:
         return decoder.decode(body)
     except (msgspec.DecodeError, UnicodeError, RecursionError) as error:

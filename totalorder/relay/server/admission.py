@@ -135,7 +135,7 @@ class Admission:
                 if time > datetime.now(UTC):
                     raise Refusal("bad_request", f"The start time is in the future: {quoted(text)}", remedy='Use "now"')
                 return time
-        except (ValueError, OverflowError, SettingsError):
+        except ValueError, OverflowError, SettingsError:
             pass
         raise Refusal(
             "bad_request",

@@ -30,7 +30,7 @@ class Feed(Protocol):
     async def open(self) -> Position:
         """Connect, and return the position with g = 0, which identifies the order and has its witnesses."""
 
-    def read(self, trees: frozenset[str], start: FeedStart) -> AsyncGenerator[Chunk, None]:
+    def read(self, trees: frozenset[str], start: FeedStart) -> AsyncGenerator[Chunk]:
         """Yield consecutive chunks, at least one a second. The first is empty and marks where reading starts.
 
         Raises:
@@ -42,7 +42,7 @@ class Feed(Protocol):
             Error: Reading failed for another reason, which may be transient.
         """
 
-    def read_live(self, trees: frozenset[str]) -> AsyncGenerator[LiveSpan, None]:
+    def read_live(self, trees: frozenset[str]) -> AsyncGenerator[LiveSpan]:
         """Yield the events of all these trees together, from the present on. The first span starts a tail.
 
         Raises:

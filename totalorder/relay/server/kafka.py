@@ -46,7 +46,7 @@ class KafkaFeed:
         assert self._origin is not None
         return self._origin
 
-    async def read(self, trees: frozenset[str], start: FeedStart) -> AsyncGenerator[Chunk, None]:
+    async def read(self, trees: frozenset[str], start: FeedStart) -> AsyncGenerator[Chunk]:
         """See Feed."""
         try:
             async with self._reading(trees, start, on_lost="skip") as reader, aclosing(_chunks(reader)) as chunks:
@@ -61,7 +61,7 @@ class KafkaFeed:
                 raise
             raise DomainRecreated(error.what, remedy="Restart the relay, whose memory has the lost events") from None
 
-    async def read_live(self, trees: frozenset[str]) -> AsyncGenerator[LiveSpan, None]:
+    async def read_live(self, trees: frozenset[str]) -> AsyncGenerator[LiveSpan]:
         """See Feed. A loss is an error here, because its notice may come after events that follow it."""
         async with self._reading(trees, "now", live=True) as reader:
             chunker = LiveChunker(reader.position.g)
@@ -111,7 +111,7 @@ class KafkaFeed:
 
 async def _chunks(
     reader: AsyncReader[Event | Lost], clock: Callable[[], float] = time.monotonic
-) -> AsyncGenerator[Chunk, None]:
+) -> AsyncGenerator[Chunk]:
     after, drained_at = reader.position.g, clock()
     held: list[Entry] = []
     yield Chunk(after, after)

@@ -154,7 +154,7 @@ class RootReader:
     async def _recent(self, trees: frozenset[str], present: int) -> int:
         try:
             return await locate(self._feed, trees, datetime.now(UTC) - timedelta(seconds=HISTORY_S))
-        except (EventsLost, SettingsError):
+        except EventsLost, SettingsError:
             return present
 
     async def _follow(self, run: _Run, trees: frozenset[str], start: int, present: "asyncio.Task[int]") -> None:

@@ -72,7 +72,7 @@ class UpstreamFeed:
         assert self._origin is not None
         return self._origin
 
-    async def read(self, trees: frozenset[str], start: FeedStart) -> AsyncGenerator[Chunk, None]:
+    async def read(self, trees: frozenset[str], start: FeedStart) -> AsyncGenerator[Chunk]:
         """See Feed."""
         if isinstance(start, int):
             assert self._origin is not None, "the feed is not open"
@@ -109,7 +109,7 @@ class UpstreamFeed:
             await asyncio.gather(pending, return_exceptions=True)
             await updates.aclose()
 
-    async def read_live(self, trees: frozenset[str]) -> AsyncGenerator[LiveSpan, None]:
+    async def read_live(self, trees: frozenset[str]) -> AsyncGenerator[LiveSpan]:
         """See Feed. An upstream relay without --live sends the events with their stamps, which is only logged."""
         chunker, was_live = None, True
         async with aclosing(self._follow(trees, "now", live=True)) as updates:
@@ -123,7 +123,7 @@ class UpstreamFeed:
                     chunker.add(position, entry)
                 yield chunker.take()
 
-    def _follow(self, trees: frozenset[str], start: str, *, live: bool = False) -> AsyncGenerator[Update, None]:
+    def _follow(self, trees: frozenset[str], start: str, *, live: bool = False) -> AsyncGenerator[Update]:
         topics = None if WHOLE_DOMAIN in trees else sorted(trees)
         return follow(self._connector, topics, None if self._where is None else self._where.text, start, live=live)
 

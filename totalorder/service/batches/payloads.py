@@ -83,7 +83,7 @@ class Payloads:
             values: Any = self.values[first : first + _PART]
             try:
                 part = from_json(b"[%b]" % b",".join(values), cache_strings="keys")
-            except (TypeError, ValueError):
+            except TypeError, ValueError:
                 part = self._parse_part(first)
             yield first, part
 

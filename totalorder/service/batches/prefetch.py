@@ -96,7 +96,7 @@ def _fields_of(payload: object) -> Mapping[str, Any]:
 def _column(payloads: Sequence[Any], name: str) -> list[Any]:
     try:
         return list(map(itemgetter(name) if type(payloads[0]) is dict else attrgetter(name), payloads))
-    except (AttributeError, LookupError, TypeError):  # a payload is malformed, or lacks an optional field
+    except AttributeError, LookupError, TypeError:  # a payload is malformed, or lacks an optional field
         return [_field(payload, name) for payload in payloads]
 
 

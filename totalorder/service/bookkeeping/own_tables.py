@@ -1,7 +1,7 @@
 """The tables that a service keeps beside the application's (docs/reference/formats.md)."""
 
 from collections.abc import Iterable
-from typing import Any, TypeVar
+from typing import Any
 
 from pydantic import BaseModel
 from sqlalchemy import BigInteger, Column, Connection, Index, LargeBinary, String, inspect, select
@@ -12,7 +12,6 @@ from totalorder.service.rows.plain import plain_class
 from totalorder.service.rows.tables import Stored, Table
 from totalorder.service.rows.workspace import Workspace
 
-Value = TypeVar("Value", bound=BaseModel)
 MAX_ID_CHARS = 200
 MAX_TIMER_CHARS = 500
 _MAX_CHUNK_BYTES = (1 << 24) - 1
@@ -121,7 +120,7 @@ class OwnTables:
         if has_outbox:
             self.counter_names += [LAST_OUTPUT, FIRST_OUTPUT_MS, OUTPUT_CHECKSUM]
 
-    def load(self, connection: Connection, kind: type[Value]) -> Value | None:
+    def load[Value: BaseModel](self, connection: Connection, kind: type[Value]) -> Value | None:
         """Return what the database keeps of the history: its Origin, Topics or View."""
         columns = self.history.sql.c
         value = connection.scalar(select(columns.value).where(columns.name == kind.__name__.lower()))

@@ -126,7 +126,7 @@ class Handler:
                 decode: Callable[[bytes], Any] = sys.modules["msgspec"].json.Decoder(kind).decode
                 return decode
             adapter: TypeAdapter[Any] = TypeAdapter(kind)
-        except (PydanticUserError, TypeError):
+        except PydanticUserError, TypeError:
             raise SettingsError(
                 f"The handler {self.name} has a type that cannot be read from JSON: {kind!r}",
                 remedy="Use a pydantic model, a dataclass, a msgspec.Struct or a built-in type. In a union, each "

@@ -3,7 +3,7 @@
 from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 from sqlalchemy import BindParameter, Connection, Select
 
@@ -20,8 +20,6 @@ from totalorder.service.rows.violations import refused_by
 from totalorder.service.rows.workspace import Workspace
 from totalorder.service.rows.writer import Need
 from totalorder.subscriber.event import Event
-
-T = TypeVar("T")
 
 
 class Interrupt(BaseException):
@@ -57,11 +55,11 @@ class Run(ABC):
         self.failure = self.failure or error
         raise Interrupt
 
-    def guarded(self, work: Callable[[], T]) -> T:
+    def guarded[T](self, work: Callable[[], T]) -> T:
         """Keep the database's errors from the handler. If it caught one, its result would depend on an outage."""
         try:
             return work()
-        except (Error, Violation):
+        except Error, Violation:
             raise
         except Exception as error:
             self.interrupt(error)

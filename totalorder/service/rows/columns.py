@@ -187,7 +187,7 @@ def _store_float(value: object) -> float:
         raise UnfitType(value)
     try:
         number = float(value)
-    except (OverflowError, ValueError):
+    except OverflowError, ValueError:
         number = math.inf
     if not math.isfinite(number):
         raise Unfit("a number that is not finite")
@@ -265,7 +265,7 @@ def _enum(column_type: types.Enum) -> Codec:
     def store(value: object) -> str:
         try:
             return names[value]
-        except (KeyError, TypeError):
+        except KeyError, TypeError:
             raise Unfit("a value that is not in its enum") from None
 
     return Codec(kind="enum", store=store, show=by_name.__getitem__, load=store)

@@ -191,7 +191,7 @@ class Loader:
         small = {value: found.get(value, []) for value in values if value not in groups.known}
         try:
             self.preload(rows, [key for keys in small.values() for key in keys])
-        except (LookupError, DataError):  # the model cannot read a row, which the query itself may not select
+        except LookupError, DataError:  # the model cannot read a row, which the query itself may not select
             groups.known |= dict.fromkeys(small)
             return
 

@@ -7,6 +7,7 @@ same reason, an instance that a handler constructs becomes a plain row before SQ
 
 import inspect
 import threading
+from annotationlib import Format
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
@@ -133,7 +134,8 @@ def why_not_plain(mapper: Mapper[Any]) -> str:
 def _may_construct(mapper: Mapper[Any]) -> bool:
     """Return whether a model's constructor works without its instrumentation."""
     manager: Any = mapper.class_manager
-    defaults = [each.default for each in inspect.signature(manager.original_init).parameters.values()]
+    signature = inspect.signature(manager.original_init, annotation_format=Format.STRING)
+    defaults = [each.default for each in signature.parameters.values()]
     has_markers = any(type(default).__module__.startswith("sqlalchemy") for default in defaults)
     return len(manager.dispatch.init) == 1 and not has_markers  # that listener is SQLAlchemy's
 

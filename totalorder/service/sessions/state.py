@@ -1,7 +1,7 @@
 """`SessionState`: a State whose rows are the instances of a Session."""
 
 from contextlib import ExitStack
-from typing import Any, TypeVar
+from typing import Any
 
 from pydantic import BaseModel
 from sqlalchemy import Select, inspect
@@ -17,8 +17,6 @@ from totalorder.service.rows.tables import Table
 from totalorder.service.sessions.connection import EventConnection
 from totalorder.service.sessions.session import EventSession, new_session
 from totalorder.service.sessions.writes import Writes
-
-Row = TypeVar("Row")
 
 
 class SessionState(State):
@@ -59,7 +57,7 @@ class SessionState(State):
         self._writes = Writes(self, is_plain=kind is None)
         self._connection.start_event(self._writes, has_savepoints=has_savepoints, shows_violations=kind is not None)
 
-    def get(self, model: type[Row], key: object) -> Row | None:
+    def get[Row](self, model: type[Row], key: object) -> Row | None:
         """See State."""
         own = self._models.of(model)
         if own.table is not None and own.table.is_exact:
@@ -88,7 +86,7 @@ class SessionState(State):
     def _is_deleted(self, row: Any) -> bool:
         return bool(inspect(row).deleted) or row in self._session.deleted
 
-    def add(self, row: Row) -> Row:
+    def add[Row](self, row: Row) -> Row:
         """See State."""
         own = self._models.of(type(row))
         found: Any = inspect(row)

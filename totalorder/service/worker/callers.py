@@ -186,7 +186,7 @@ class Callers:
         try:
             with closing(self._connections.connect()) as connection:
                 return statements.load(connection, self._table, ids)
-        except (SQLAlchemyError, OSError):  # the active process reports the outage, and the callers time out
+        except SQLAlchemyError, OSError:  # the active process reports the outage, and the callers time out
             self._connections.renew()
             return []
 

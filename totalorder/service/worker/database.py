@@ -1,7 +1,7 @@
 """A replica's database: its engine and its tables."""
 
 import sqlite3
-from typing import Any, TypeVar
+from typing import Any
 
 from sqlalchemy import URL, Connection, Engine, create_engine, event, inspect, make_url, select, text
 from sqlalchemy.exc import ArgumentError, SQLAlchemyError
@@ -17,8 +17,6 @@ from totalorder.service.rows.models import Models
 from totalorder.service.rows.tables import Table
 from totalorder.service.settings import Settings
 from totalorder.subscriber.event import describe_error
-
-Row = TypeVar("Row")
 
 
 class Database:
@@ -98,7 +96,7 @@ class Database:
             finally:
                 pooled.close()
 
-    def get(self, model: type[Row], key: object) -> Row | None:
+    def get[Row](self, model: type[Row], key: object) -> Row | None:
         """Return a committed row. Raises StoreUnavailable."""
         table = next((table for table in (*self.tables, *self.own.all) if table.model is model), None)
         if table is None and model not in self.models.by_class:
@@ -133,7 +131,7 @@ def _engine_for(given: str | URL) -> Engine:
         if url.drivername == "sqlite+aiosqlite":
             url = url.set(drivername="sqlite")
         engine = create_engine(url, hide_parameters=True)
-    except (ArgumentError, ValueError):
+    except ArgumentError, ValueError:
         remedy = "Pass an Engine, or a URL such as postgresql+psycopg://user@host/name or sqlite:///name.db"
         raise SettingsError("Invalid database: it is not a SQLAlchemy URL", remedy=remedy) from None
     except ImportError as error:

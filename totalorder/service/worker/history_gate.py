@@ -4,7 +4,6 @@ import secrets
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from typing import TypeVar
 
 import numpy as np
 from sqlalchemy.exc import SQLAlchemyError
@@ -26,7 +25,6 @@ from totalorder.service.worker.start import FROM_BACKUP, Start
 from totalorder.subscriber.batch import EventBatch
 from totalorder.subscriber.event import Event
 
-T = TypeVar("T")
 WAIT_S = 3.0
 """After this long, the replica counts as held. It is above the waits of a doubt and of a handover."""
 _CHECK_S = 0.05
@@ -104,7 +102,7 @@ class HistoryGate:
         keys = np.array([masked_key(masked, total)], np.uint64)
         return Run(keys=keys, sums=np.array([total], np.uint32), at_ms=_now_ms(), release="")
 
-    def _await(self, decide: Callable[[], T | None]) -> T | None:
+    def _await[T](self, decide: Callable[[], T | None]) -> T | None:
         """Wait for a decision for up to WAIT_S. Raises MustWait if the replica differs."""
         deadline = time.monotonic() + WAIT_S
         with self._history.changed:

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Collection, Iterable, Mapping
 from concurrent.futures import Future
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from totalorder.errors import BrokerUnavailable, Error, SettingsError, SubscriptionEnded
 from totalorder.sites.core.membership import Entry, Membership
@@ -12,8 +12,6 @@ from totalorder.sites.session.client import KafkaSiteClient
 from totalorder.sites.session.threads import KafkaLinks
 from totalorder.subscriber.cancellation import is_cancelled
 
-T = TypeVar("T")
-E = TypeVar("E", bound=Exception)
 WAIT_S = 0.1
 RETRY_S = 1.0
 """How often the membership is read at each site, and how soon a failed request is repeated."""
@@ -155,7 +153,7 @@ class SiteDirectory:
         for _, values in self.gather(sites, lambda _, client: client.membership(), timeout_s).values():
             self._add(values)
 
-    def gather(
+    def gather[T](
         self,
         sites: Iterable[str],
         request: Callable[[str, KafkaSiteClient], T],
@@ -198,11 +196,11 @@ class SiteDirectory:
             self.links.wait(WAIT_S)
             self.poll()
 
-    def _start(self, site: str, request: Callable[[str, KafkaSiteClient], T]) -> "Future[T]":
+    def _start[T](self, site: str, request: Callable[[str, KafkaSiteClient], T]) -> "Future[T]":
         return self.links.call(site, lambda client: request(site, client))
 
 
-def at_site(site: str, error: E) -> E:
+def at_site[E: Exception](site: str, error: E) -> E:
     """Add the name of its site to an error's message, and return the error."""
     if isinstance(error, Error) and repr(site) not in error.what:
         Error.__init__(error, f"{error.what} (site {site!r})", remedy=error.remedy)

@@ -14,7 +14,7 @@ from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
 from itertools import chain, groupby, takewhile
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -33,7 +33,6 @@ from totalorder.sites.session.threads import KafkaLinks
 from totalorder.subscriber.receipts.journal import DeliveryJournal
 from totalorder.subscriber.receipts.spans import outcome_columns
 
-T = TypeVar("T")
 _SEND_S = 1.0
 _MAX_RECEIPTS = 200_000
 """With this many unsent receipts for one site, the subscriber stops. Half of them may be waiting for stamps."""
@@ -327,7 +326,7 @@ def _errors_of(shared: list[tuple[dict[str, Any], Ints]]) -> tuple[tuple[str, ..
     return errors, np.concatenate(list(indexes))
 
 
-def _numbered(values: list[T]) -> tuple[tuple[T, ...], Ints]:
+def _numbered[T](values: list[T]) -> tuple[tuple[T, ...], Ints]:
     """Return the distinct values, and the index of each value among them."""
     numbers = {value: at for at, value in enumerate(dict.fromkeys(values))}
     return tuple(numbers), np.fromiter(map(numbers.__getitem__, values), np.int64, len(values))

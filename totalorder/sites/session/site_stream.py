@@ -118,7 +118,7 @@ class SiteStream:
             failing.pop_all()
         return reader
 
-    def _read(self, g: int, cursor: Cursor | None = None) -> Generator[Update | None, None, None]:
+    def _read(self, g: int, cursor: Cursor | None = None) -> Generator[Update | None]:
         names, last = DomainTopics(domain=self.site.domain), (0, g)
         transports = SiteTransports(self.site, self.client, [names.stamps, names.grants, names.slices])
         with self._open(transports, g, cursor) as reader, closing(AwaitedStamps()) as stamps:

@@ -12,7 +12,7 @@ from concurrent.futures import Future
 from contextlib import closing
 from operator import attrgetter
 from queue import SimpleQueue
-from typing import Any, TypeVar
+from typing import Any
 
 from totalorder.errors import BrokerUnavailable
 from totalorder.kafka.factory import Client
@@ -25,7 +25,6 @@ from totalorder.sites.session.site_stream import (
     Update as Update,
 )
 
-T = TypeVar("T")
 SITE_BYTES = 8 << 20
 """The bytes of one site's events at which its follower stops reading, and at which the merge takes no more."""
 _POLL_S = 0.2
@@ -122,7 +121,7 @@ class KafkaLinks:
         self._ends = {site.name: EndsPool(site, self._news.set) for site in federation.sites}
         self.now = time.monotonic
 
-    def call(self, site: str, request: Callable[[KafkaSiteClient], T]) -> "Future[T]":
+    def call[T](self, site: str, request: Callable[[KafkaSiteClient], T]) -> "Future[T]":
         """Start a request. Those to one site run in order."""
         if site not in self._requests:
             self._requests[site] = _Requests(self._federation.site(site), self._client, self._news)

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from types import TracebackType
-from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar
+from typing import Any, Concatenate, Self
 
 from totalorder.errors import Error
 from totalorder.subscriber.api.reader import Reader
@@ -18,20 +18,17 @@ from totalorder.subscriber.api.subscriber import Subscriber
 from totalorder.subscriber.api.worker_thread import WorkerThread
 from totalorder.subscriber.batch import EventBatch
 from totalorder.subscriber.cancellation import cancelled_when
-from totalorder.subscriber.event import Handed
+from totalorder.subscriber.event import Event, Lost
 from totalorder.subscriber.monitoring.metrics import Metrics
 from totalorder.subscriber.validation import check_count, check_timeout
 
-P = ParamSpec("P")
-T = TypeVar("T")
-S = TypeVar("S", bound="Subscriber[Any] | Reader[Any]")
 SLICE_S = 0.1
 """The longest that the worker thread waits for events at a time, and so the longest that it delays other calls."""
 _TURN_S = 0.002
 """How long a task may take ready events before the other tasks get a turn."""
 
 
-def with_arguments_of(
+def with_arguments_of[**P](
     kind: Callable[P, object],
 ) -> Callable[[Callable[..., None]], Callable[Concatenate[Any, P], None]]:
     """Give the decorated method the signature of a constructor, for documentation, editors and type checkers."""
@@ -43,7 +40,7 @@ def with_arguments_of(
     return decorate
 
 
-class AsyncStream(Generic[S, Handed]):
+class AsyncStream[S: Subscriber[Any] | Reader[Any], Handed: Event | Lost]:
     """The base class of AsyncSubscriber and AsyncReader. `kind` is the synchronous class."""
 
     _kind: str
@@ -136,7 +133,7 @@ class AsyncStream(Generic[S, Handed]):
             raise Error(f"this {self._kind} is not started", remedy="Use `async with`, or await start()")
         return self._stream
 
-    def _submit(self, work: Callable[[], T]) -> "asyncio.Future[T]":
+    def _submit[T](self, work: Callable[[], T]) -> "asyncio.Future[T]":
         return self._open_owner().submit(partial(self._noting, work))
 
     def _open_owner(self) -> WorkerThread:
@@ -151,7 +148,7 @@ class AsyncStream(Generic[S, Handed]):
             )
         return owner
 
-    def _noting(self, work: Callable[[], T]) -> T:
+    def _noting[T](self, work: Callable[[], T]) -> T:
         done = work()
         self._after_call()
         return done
@@ -165,7 +162,7 @@ class AsyncStream(Generic[S, Handed]):
     def _note_split(self, returned: EventBatch[Handed]) -> None:
         """Record that the application receives the first part of the kept events."""
 
-    async def _do(self, work: Callable[[], T]) -> T:
+    async def _do[T](self, work: Callable[[], T]) -> T:
         return await asyncio.shield(self._submit(work))
 
     # --- events -------------------------------------------------------------------------------------------------------

@@ -6,7 +6,6 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from types import TracebackType
-from typing import TypeVar
 
 from totalorder.common.defects import defect_in
 from totalorder.errors import Defect, Error, SettingsError
@@ -21,7 +20,6 @@ class Interrupted(Error):
     """An exception interrupted a call and may have left the state inconsistent."""
 
 
-T = TypeVar("T")
 _handling: ContextVar[tuple["CallGuard", ...]] = ContextVar("handling", default=())
 
 
@@ -140,7 +138,7 @@ class CallGuard:
         """Return whether a call would be admitted. A step that makes a single assignment needs no more than that."""
         return self.failure is None and self._process == _Here.id and self._vacancy != []
 
-    def attempt(self, step: Callable[[], T]) -> T | None:
+    def attempt[T](self, step: Callable[[], T]) -> T | None:
         """Run a step as `with` would, but without `before_call`. Return None instead if `with` would raise, or has."""
         if self.failure is not None or self._process != _Here.id or self._owner:
             return None

@@ -4,26 +4,24 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable
 from functools import partial
 from types import TracebackType
-from typing import Any, Generic, Protocol, Self, TypeVar, cast
+from typing import Any, Protocol, Self, cast
 
 from totalorder.errors import Error, SettingsError
 from totalorder.subscriber.api.call_guard import CallGuard
 from totalorder.subscriber.api.source import StreamSource
 from totalorder.subscriber.batch import EventBatch
-from totalorder.subscriber.event import Handed, with_payload
+from totalorder.subscriber.event import Event, Lost, with_payload
 from totalorder.subscriber.monitoring.metrics import Metrics
 from totalorder.subscriber.monitoring.monitor import Changed, Granted, Stalled
 from totalorder.subscriber.options import Options
 from totalorder.subscriber.unstarted import discard_unstarted
 from totalorder.subscriber.validation import REGULAR_CALLBACK, check_count, check_timeout
 
-T = TypeVar("T")
-S_co = TypeVar("S_co", bound=StreamSource, covariant=True)
 ITERATE_S = 0.5
 """The longest wait before a stop request is noticed."""
 
 
-class EventStream(ABC, Generic[Handed]):
+class EventStream[Handed: Event | Lost = Event](ABC):
     """The base class of Subscriber and Reader. Their constructors call `_open`."""
 
     _kind: str
@@ -130,7 +128,7 @@ class EventStream(ABC, Generic[Handed]):
         found = found or source.empty_batch()
         return found if self._deserializer is None else found.with_deserializer(self._deserializer)
 
-    def _await(
+    def _await[T](
         self,
         take: Callable[[], T],
         timeout_s: float,
@@ -241,12 +239,12 @@ class EventStream(ABC, Generic[Handed]):
                 raise
 
 
-class _HasSource(Protocol[S_co]):
+class _HasSource[S_co: StreamSource](Protocol):
     @property
     def _source(self) -> S_co: ...
 
 
-class StreamInternals(Generic[S_co]):
+class StreamInternals[S_co: StreamSource]:
     """What export, relays and CDC may use of a Subscriber or Reader beyond its public API (docs/adr/0045).
 
     Attributes:

@@ -4,7 +4,7 @@ import math
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
-from typing import Any, TypeVar
+from typing import Any
 
 from totalorder.errors import Error, HandlerFailed
 from totalorder.subscriber.api.event_stream import ITERATE_S
@@ -16,8 +16,6 @@ from totalorder.subscriber.monitoring.monitor import Changed, News
 from totalorder.subscriber.monitoring.reporter import LOG
 from totalorder.subscriber.positions.store import StoreConnections
 from totalorder.subscriber.redaction import message_of, redacted
-
-T = TypeVar("T")
 
 
 class BlockingHost(Host):
@@ -87,7 +85,7 @@ class BlockingHost(Host):
     def _only_caller(self) -> AbstractContextManager[None]:
         return self._internals.guard.owned()
 
-    async def call(self, work: Callable[[], T]) -> T:
+    async def call[T](self, work: Callable[[], T]) -> T:
         return work()
 
     def take_at_once(self) -> Item | None:
@@ -194,7 +192,7 @@ class AsyncHost(BlockingHost):
     def _only_caller(self) -> AbstractContextManager[None]:
         return self._async_internals.polling()
 
-    async def call(self, work: Callable[[], T]) -> T:
+    async def call[T](self, work: Callable[[], T]) -> T:
         return await self._async_internals.call(work)
 
     def take_at_once(self) -> Item | None:

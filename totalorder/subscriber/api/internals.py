@@ -6,7 +6,7 @@ Both classes import their hosts, so this module describes them with `Hostable` a
 from abc import abstractmethod
 from collections.abc import Callable
 from contextlib import AbstractContextManager
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from totalorder.errors import Error
 from totalorder.subscriber.api.event_stream import EventStream, StreamInternals
@@ -16,8 +16,6 @@ from totalorder.subscriber.event import Handed
 from totalorder.subscriber.handlers.host import Item, Window
 from totalorder.subscriber.monitoring.monitor import News
 from totalorder.subscriber.positions.store import PositionStore
-
-T = TypeVar("T")
 
 
 class Hostable(EventStream[Handed]):
@@ -101,7 +99,7 @@ class AsyncHostable(Protocol):
     def _polling(self) -> AbstractContextManager[None]: ...
     def _at_once(self) -> Item | None: ...
     def _acknowledge_at_once(self, event: object) -> bool: ...
-    async def _do(self, work: Callable[[], T]) -> T: ...
+    async def _do[T](self, work: Callable[[], T]) -> T: ...
     async def _rest(self, timeout_s: float) -> None: ...
     async def _leftover(self) -> list[Item]: ...
 

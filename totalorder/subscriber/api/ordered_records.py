@@ -118,6 +118,6 @@ def _lost_events(value: bytes | None) -> tuple[str | None, str]:
         partition, first, last = (number(facts[name]) for name in ("partition", "first_offset", "last_offset"))
         if facts["kind"] == "events":
             return topic, f"offsets {first} to {last} of {topic}[{partition}]{site}"
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         return None, "events of unknown topics"
     return None, f"events{site} whose order Kafka had deleted from {topic}"

@@ -6,9 +6,6 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 from queue import SimpleQueue
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
 class WorkerThread:
@@ -55,7 +52,7 @@ class WorkerThread:
         """End the thread after the calls submitted so far."""
         self._put(None)
 
-    def submit(self, work: Callable[[], T], then: Callable[[], None] = lambda: None) -> "asyncio.Future[T]":
+    def submit[T](self, work: Callable[[], T], then: Callable[[], None] = lambda: None) -> "asyncio.Future[T]":
         """Queue `work`, and return a future of the running loop for its result or error.
 
         `work` runs even if nobody waits for it. Shield the future if the waiting task may be cancelled. `then` runs
@@ -82,6 +79,6 @@ class WorkerThread:
         then()
 
 
-def _fail(future: "asyncio.Future[T]", error: BaseException) -> None:
+def _fail[T](future: "asyncio.Future[T]", error: BaseException) -> None:
     future.set_exception(error)
     future.exception()  # mark it as retrieved: the next call raises it, so asyncio need not log it

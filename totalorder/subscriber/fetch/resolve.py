@@ -243,7 +243,7 @@ class PositionResolver:
         """
         try:
             piece, ends = self._slice_of(position)
-        except (EventsLost, SettingsError):
+        except EventsLost, SettingsError:
             raise mismatch from None
         self._read_grants()
         topics = {(source.topic, source.topic_id) for source in ends}

@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from datetime import datetime
 from itertools import chain
-from typing import Literal, TypeVar
+from typing import Literal
 
 import numpy as np
 
@@ -31,7 +31,6 @@ from totalorder.subscriber.reading.stamps import UNKNOWN, CompleteBatch
 from totalorder.subscriber.reading.topic_filter import ALL_TOPICS, TopicFilter
 from totalorder.subscriber.start import Published, ms_of
 
-T = TypeVar("T")
 _LOG = logging.getLogger("totalorder.subscriber")
 _NEVER = 2**63 - 1
 _MAX_NAMED = 5
@@ -340,7 +339,7 @@ class StartLocator:
         by_topic = {answer.topic_by for answer in answers if isinstance(answer, Grant)} == {"topic"}
         return self._from_first(lambda marks, first: self._scan_for_deleted(marks, first, after, through, by_topic))
 
-    def _from_first(self, scan: Callable[[Mapping[int, StampsMark], int], T]) -> T:
+    def _from_first[T](self, scan: Callable[[Mapping[int, StampsMark], int], T]) -> T:
         """Call `scan` with the marks of the first batch after which none is missing, and a g before that batch."""
         after_batch = walks = trimmed = 0
         while True:

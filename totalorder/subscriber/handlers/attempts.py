@@ -8,11 +8,12 @@ import asyncio
 import inspect
 import shlex
 import sys
+from annotationlib import Format
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol
 
 from totalorder.errors import AlreadyDone, Error, HandlerFailed, SettingsError, StoreUnavailable
 from totalorder.subscriber.event import Event, describe_error, event_label
@@ -27,7 +28,6 @@ from totalorder.subscriber.positions.failures import Cause, cause_of, follows_ca
 from totalorder.subscriber.positions.store import StoreConnections
 from totalorder.subscriber.unstarted import discard_unstarted
 
-T = TypeVar("T")
 _REDELIVERED = "The event is not acknowledged and will be redelivered to the next Subscriber with this id"
 _REJECTED = f"{_REDELIVERED}. Check that the store's tables exist and may be written"
 _USE_SAVEPOINT = (
@@ -51,7 +51,7 @@ _OF_HANDLER = (Kind.EVENT, Kind.SCHEMA)
 class Recorder(Protocol):
     """How a loop records in the store that an event has taken effect. That raises Fenced and AlreadyDone."""
 
-    async def call(self, work: Callable[[], T]) -> T:
+    async def call[T](self, work: Callable[[], T]) -> T:
         """Call a function in the polling thread."""
 
     async def record(self, connection: Any, event: Item, worker: int) -> None:
@@ -437,7 +437,7 @@ def _require_connection_argument(handler: Callable[..., object]) -> None:
     """Reject a handler with one parameter, because its TypeError would count as a failure of every event."""
     try:
         with suppress(ValueError):  # some built-in functions have no signature
-            inspect.signature(handler).bind(None, None)
+            inspect.signature(handler, annotation_format=Format.STRING).bind(None, None)
     except TypeError:
         raise SettingsError(
             "With positions=, the handler needs two parameters: the event, and the connection of its transaction",

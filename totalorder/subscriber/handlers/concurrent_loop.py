@@ -8,7 +8,7 @@ continues until the running handlers have finished, so that the lease is renewed
 import time
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from totalorder.errors import Fenced
 from totalorder.subscriber.event import Event
@@ -21,7 +21,6 @@ from totalorder.subscriber.handlers.scheduler import Scheduler
 from totalorder.subscriber.handlers.workers import Attempt, Status, Tasks, Threads, Workers
 from totalorder.subscriber.monitoring.reporter import LOG
 
-T = TypeVar("T")
 _BUSY_S, _IDLE_S = 0.02, 0.1
 """The longest wait of the polling thread while handlers run, and while none does."""
 _EMPTY_S = 0.5
@@ -188,7 +187,7 @@ class ConcurrentLoop:
 
     # --- Recorder -----------------------------------------------------------------------------------------------------
 
-    async def call(self, work: Callable[[], T]) -> T:
+    async def call[T](self, work: Callable[[], T]) -> T:
         """See Recorder."""
         return await self._workers.call(work)
 

@@ -6,7 +6,7 @@ The loops are written once, as coroutines. With a Subscriber nothing in them sus
 from collections import deque
 from collections.abc import Callable, Coroutine
 from contextlib import AbstractContextManager, suppress
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from totalorder.errors import Error
 from totalorder.subscriber.batch import EventBatch
@@ -17,7 +17,6 @@ from totalorder.subscriber.positions.marks import Marks
 from totalorder.subscriber.positions.store import StoreConnections
 from totalorder.subscriber.receipts.journal import DeliveryJournal
 
-T = TypeVar("T")
 Item = Event | Lost
 Delivered = Event | Lost | EventBatch[Any]
 
@@ -109,7 +108,7 @@ class Host(Protocol):
     def showing(self, window: Window) -> AbstractContextManager[None]:
         """Show the window, and refuse calls from other threads or polls from other tasks."""
 
-    async def call(self, work: Callable[[], T]) -> T:
+    async def call[T](self, work: Callable[[], T]) -> T:
         """Call a function in the polling thread."""
 
     def take_at_once(self) -> Item | None:

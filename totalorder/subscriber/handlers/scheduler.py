@@ -11,14 +11,12 @@ import math
 from collections import deque
 from collections.abc import Collection, Hashable
 from heapq import heappop, heappush
-from typing import Generic, TypeVar
 
-T = TypeVar("T")
 Keys = Collection[Hashable] | None
 """The keys of an event, or None if it runs alone."""
 
 
-class Job(Generic[T]):
+class Job[T]:
     """An event in the window."""
 
     __slots__ = ("attempts", "followers", "index", "is_finished", "item", "keys", "size", "waits")
@@ -34,7 +32,7 @@ class Job(Generic[T]):
         self.is_finished = False
 
 
-class Scheduler(Generic[T]):
+class Scheduler[T]:
     """The window: the events from the oldest unfinished one on. Every job from `take` must be given back once."""
 
     def __init__(self) -> None:

@@ -5,15 +5,13 @@ import inspect
 import sys
 from collections.abc import Callable
 from types import CoroutineType
-from typing import Any, TypeVar
+from typing import Any
 
 from totalorder.subscriber.event import Event, event_label
 from totalorder.subscriber.handlers.attempts import Attempts, _Failure
 from totalorder.subscriber.handlers.host import Host, Item
 from totalorder.subscriber.handlers.policy import FailurePolicy
 from totalorder.subscriber.monitoring.tracing import TRACING_MODULE
-
-T = TypeVar("T")
 
 
 class SequentialLoop:
@@ -92,7 +90,7 @@ class SequentialLoop:
 
     # --- Recorder -----------------------------------------------------------------------------------------------------
 
-    async def call(self, work: Callable[[], T]) -> T:
+    async def call[T](self, work: Callable[[], T]) -> T:
         """See Recorder."""
         return await self._host.call(work)
 

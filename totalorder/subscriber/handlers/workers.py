@@ -14,12 +14,11 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Iterable
 from concurrent.futures import CancelledError, Future
 from contextlib import suppress
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from totalorder.subscriber.handlers.host import Host, Item, run_blocking
 from totalorder.subscriber.handlers.scheduler import Job, Keys, Scheduler
 
-T = TypeVar("T")
 Attempt = Callable[[Job[Item], int], Awaitable[float | None]]
 _BACK_OFF_S = 0.000_05
 _GAP_S = 10.0
@@ -144,7 +143,7 @@ class Workers(ABC):
             self._recruit()
         return job
 
-    async def call(self, work: Callable[[], T]) -> T:
+    async def call[T](self, work: Callable[[], T]) -> T:
         """In a worker, have the polling thread call a function, and wait for its result."""
         return await self._host.call(work)
 
@@ -233,7 +232,7 @@ class Threads(Workers):
             except BaseException as error:
                 wait_s = self._note_error(error)
 
-    async def call(self, work: Callable[[], T]) -> T:
+    async def call[T](self, work: Callable[[], T]) -> T:
         """See Workers."""
         result = Future[T]()
         with self._lock:

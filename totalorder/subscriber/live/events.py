@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterator, Sequence
 from itertools import chain, count, repeat
-from typing import Any, NamedTuple, NoReturn, TypeVar
+from typing import Any, NamedTuple, NoReturn
 
 from totalorder.errors import Error
 from totalorder.kafka.transport import Record
@@ -15,7 +15,6 @@ from totalorder.subscriber.live.places import LivePositions, PositionParts, Stam
 from totalorder.subscriber.live_position import LivePosition, event_texts
 from totalorder.subscriber.position import Position
 
-P = TypeVar("P")
 _STEP = 512
 """The number of events that a batch builds at a time."""
 _STAMP_FIELDS = ("n", "g", "entries")
@@ -126,7 +125,7 @@ class LiveEvent(Event):
         return f"{type(self).__name__}({', '.join(fields)})"
 
 
-class TypedLiveEvent(LiveEvent, TypedEvent[P]):  # type: ignore[misc]
+class TypedLiveEvent[P](LiveEvent, TypedEvent[P]):  # type: ignore[misc]
     """A LiveEvent with a `payload`, delivered by a Subscriber or Reader that has a deserializer."""
 
 

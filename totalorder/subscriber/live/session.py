@@ -5,7 +5,7 @@ import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from totalorder.errors import BrokerUnavailable, SettingsError
 from totalorder.kafka.transport import Transport
@@ -51,10 +51,7 @@ _NO_BATCH_MS = 5_000
 _WAITING_FOR_LOG = (LiveState.LIVE, LiveState.CATCHING_UP)
 
 
-S = TypeVar("S", bound=StampedSession[Any])
-
-
-class LiveSession(Observer, ABC, Generic[S]):
+class LiveSession[S: StampedSession[Any]](Observer, ABC):
     """Delivers the events of a stamped session early. After an error, only `close` may be called.
 
     Create it before the stamped session is started. Without `options.live`, it delivers by stamps only, and uses the

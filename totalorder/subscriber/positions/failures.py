@@ -199,7 +199,7 @@ def _is_from_driver(error: BaseException) -> bool:
 
 def _is_timeout_of_driver(error: OSError) -> bool:
     """Return whether `asyncio.timeout` or `wait_for` has cancelled a wait for a driver or its pool."""
-    cancellation = error.__cause__ or error.__context__  # Early releases of Python 3.11 set only the latter.
+    cancellation = error.__cause__
     return isinstance(error, TimeoutError) and cancellation is not None and _is_from_driver(cancellation)
 
 

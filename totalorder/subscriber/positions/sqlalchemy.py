@@ -3,7 +3,7 @@
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, closing, contextmanager, suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from totalorder.errors import EnvironmentProblem, SettingsError
 from totalorder.subscriber.event import describe_error
@@ -35,7 +35,6 @@ except ImportError as error:
 if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncEngine
 
-T = TypeVar("T")
 _WAIT_S = 5.0
 _PLAIN_DIALECTS = ("postgresql", "sqlite")
 """Their drivers take text and integers as they are, so SQLAlchemy need not process the parameters of each event."""
@@ -276,7 +275,7 @@ class _OwnConnection:
         self._connections = connections
         self._connection = connection
 
-    def run(self, function: Callable[[Connection], T]) -> T:
+    def run[T](self, function: Callable[[Connection], T]) -> T:
         return self._connections.call(function, self._connection)
 
     def execute(self, statement: str, values: Mapping[str, object]) -> tuple[int, Sequence[Sequence[Any]]]:

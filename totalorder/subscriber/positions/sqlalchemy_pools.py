@@ -9,7 +9,7 @@ import os
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
-from typing import Any, TypeVar
+from typing import Any
 from weakref import WeakSet
 
 from sqlalchemy import Connection, Engine, Pool, PoolProxiedConnection, QueuePool, event
@@ -17,8 +17,6 @@ from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.util import greenlet_spawn
 
 from totalorder.subscriber.event import describe_error
-
-T = TypeVar("T")
 
 
 class ConnectionFailed(SQLAlchemyError):
@@ -138,7 +136,7 @@ class Connections:
         """Allow `call` during a block."""
         yield
 
-    def call(self, function: Callable[..., T], *arguments: Any) -> T:
+    def call[T](self, function: Callable[..., T], *arguments: Any) -> T:
         """Call a function that uses a connection."""
         return function(*arguments)
 
@@ -191,6 +189,6 @@ class BridgedConnections(Connections):
         finally:
             self.release()
 
-    def call(self, function: Callable[..., T], *arguments: Any) -> T:
+    def call[T](self, function: Callable[..., T], *arguments: Any) -> T:
         """See Connections."""
         return asyncio.run_coroutine_threadsafe(greenlet_spawn(function, *arguments), self._loop).result()

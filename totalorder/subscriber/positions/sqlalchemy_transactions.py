@@ -242,7 +242,7 @@ def _begin_sqlite(connection: Connection, driver: Any) -> bool:
     if driver.isolation_level is None:
         return False
 
-    # With Python 3.12's autocommit=True, commit() does nothing. aiosqlite does not expose that attribute.
+    # With sqlite3's autocommit=True, commit() does nothing. aiosqlite does not expose that attribute.
     connection.exec_driver_sql("BEGIN")
     connection.connection.commit()
     is_ignored = driver.in_transaction

@@ -5,7 +5,7 @@ from copy import copy
 from dataclasses import dataclass
 from functools import partial
 from itertools import accumulate, groupby
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import numpy as np
 
@@ -17,7 +17,6 @@ from totalorder.subscriber.delivery.effects import DeliverCompacted, Deliveries,
 from totalorder.subscriber.delivery.rows import OFFSET, SOURCE, TOPIC, G, N, Row, renumber
 from totalorder.subscriber.receipts.journal import DeliveryJournal, Report
 
-T = TypeVar("T")
 Item = Deliveries | DeliverCompacted | DeliverLost
 _REPORTED = {
     "delivered_ms": np.int64,
@@ -208,7 +207,7 @@ def _joined(parts: Sequence[Any], sizes: Sequence[int], kind: type) -> Any:
     return column
 
 
-class _Directory(Generic[T]):
+class _Directory[T]:
     """Dictionary-encodes values: a column stores indexes into `values`."""
 
     def __init__(self) -> None:

@@ -148,7 +148,7 @@ class Session(StampedSession[DeliveryMachine]):
             if self.early is not None:
                 self.observer.replay(self.early.done)
                 self._committer.inherited = None
-        except (Exception, KeyboardInterrupt, SystemExit):
+        except Exception, KeyboardInterrupt, SystemExit:
             takeover.withdraw()
             raise
 

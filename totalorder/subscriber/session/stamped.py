@@ -4,7 +4,7 @@ import math
 from abc import abstractmethod
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from totalorder.errors import Contradiction, Error, EventsLost, HistoryLost, Rejected, WireError
 from totalorder.kafka.compacted import unread_yet
@@ -36,11 +36,10 @@ from totalorder.subscriber.witness import Witness, Witnesses
 if TYPE_CHECKING:  # A Reader would load the encoder of receipts.
     from totalorder.subscriber.receipts.log import ReceiptLog
 
-M = TypeVar("M", DeliveryMachine, ReaderMachine)
 _EXPLAIN_S = 10.0
 
 
-class StampedSession(FetchListener, Generic[M]):
+class StampedSession[M: (DeliveryMachine, ReaderMachine)](FetchListener):
     """Feeds a machine with stamps and events, and queues what it orders. `loss_remedy` is the remedy for a loss."""
 
     _machine: M

@@ -68,7 +68,7 @@ def decode_notice(value: bytes | None) -> Notice | None:
             return None
         candidate = Candidate(**{name: text(record[name]) for name in ("nonce", "digest", "description")})
         return Notice(kind=record["kind"], term=number(record["term"]), candidate=candidate)
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         return None
 
 

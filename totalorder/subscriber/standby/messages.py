@@ -68,7 +68,7 @@ def decode_message(value: bytes | None) -> Message | None:
         texts |= {name: text(record[name]) for name in ("verified", "row") if name in record}
         committed = _committed(record["committed"]) if "committed" in record else None
         return Message(kind=record["kind"], number=number(record["number"]), committed=committed, **texts)
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         return None
 
 

@@ -4,7 +4,7 @@ import threading
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
 from totalorder.errors import SyncTimeout
 
@@ -55,10 +55,7 @@ class Waiting(ABC):
         return self.stalled_s
 
 
-W = TypeVar("W", bound=Waiting)
-
-
-class SubscriberTracker(ABC, Generic[W]):
+class SubscriberTracker[W: Waiting](ABC):
     """Tracks how far a subscription is delivered and acknowledged, for the callers that wait. Any thread may use it."""
 
     lock: threading.RLock

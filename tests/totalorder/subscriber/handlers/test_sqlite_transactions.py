@@ -111,9 +111,8 @@ AUTOCOMMIT = [
     {"isolation_level": "AUTOCOMMIT"},
     {"execution_options": {"isolation_level": "AUTOCOMMIT"}},
     {"connect_args": {"isolation_level": None}},
+    {"connect_args": {"autocommit": True}},
 ]
-if hasattr(sqlite3.Connection, "autocommit"):  # since Python 3.12
-    AUTOCOMMIT.append({"connect_args": {"autocommit": True}})
 
 
 @pytest.mark.slow

@@ -11,16 +11,14 @@ import math
 from collections.abc import Callable
 from heapq import heappop, heappush
 from itertools import islice, takewhile
-from typing import TypeVar
 
 from totalorder.subscriber.handlers.scheduler import Job, Scheduler
 
-T = TypeVar("T")
 _CALM_EVENTS = 5_000
 """After a conflict has made the batches smaller, they double each time that this many events have finished."""
 
 
-class Batch(Job[T]):
+class Batch[T](Job[T]):
     """Several jobs for one worker, in their order. The worker sets `done` and `had_conflict`."""
 
     __slots__ = ("done", "had_conflict", "members")
@@ -32,7 +30,7 @@ class Batch(Job[T]):
         self.had_conflict = False
 
 
-class BatchScheduler(Scheduler[T]):
+class BatchScheduler[T](Scheduler[T]):
     """A Scheduler whose `take` may return a Batch. An event for which `is_single` is true joins none."""
 
     def __init__(self, batch_size: int, workers: int, is_single: Callable[[T], bool]) -> None:
