@@ -156,7 +156,8 @@ async def repair(relays: int, faults: Sequence[tuple[str, signal.Signals]]) -> l
         for _ in range(relays):
             seeds = [address for _, _, address in started[:1]]
             child = stack.enter_context(Child(serve_mesh_relay, SyntheticFeed(schedule), seeds))
-            started.append((child.pid, *await child.result()))
+            url, address = await child.result()
+            started.append((child.pid, url, address))
         schedule.start()
         followers = await stack.enter_async_context(_following([url] for _, url, _ in started))
         members = {

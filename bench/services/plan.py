@@ -112,7 +112,7 @@ def _live_rows(plan: ServicesPlan) -> list[Row]:
     blocking, in_loop = Service(way="run"), Service(way="run", is_async=True)
     single = Service(way="run", store="postgresql")
     cpu: dict[str, Any] = {"part": "live", "figure": "cpu_us_per_event"}
-    busy = cpu | {"baseline": Service(way="aiokafka"), "must": 0.9, "goal": 0.3}
+    busy: dict[str, Any] = cpu | {"baseline": Service(way="aiokafka"), "must": 0.9, "goal": 0.3}
     busy["rate"] = round(10_000 * plan.rate_share)
     return [
         Row(

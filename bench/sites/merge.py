@@ -35,7 +35,8 @@ def delivery_times(times: Floats, slices: Sequence[Floats], arrivals: Sequence[F
     `slices` has the slice times of each site that the subscriber reads, and `arrivals` when they reach it. A test
     checks this rule against the product's merge.
     """
-    return np.max([arrived[np.searchsorted(own, times)] for own, arrived in zip(slices, arrivals, strict=True)], axis=0)  # type: ignore[no-any-return]
+    by_site = [arrived[np.searchsorted(own, times)] for own, arrived in zip(slices, arrivals, strict=True)]
+    return np.asarray(np.max(by_site, axis=0), np.float64)
 
 
 def run_merge(deployment: Population, rate: float, seconds: float) -> Means:

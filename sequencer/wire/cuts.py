@@ -206,7 +206,7 @@ class Cut:
         taken = np.cumsum(count) - count
         firsts = np.flatnonzero(differences(source_index, -1))
         before = taken - np.repeat(taken[firsts], np.diff(np.append(firsts, len(source_index))))
-        found = np.empty_like(before)
+        found: Ints = np.empty_like(before)
         found[by_source] = before
         return found + self.begins[self.source_index]
 

@@ -110,7 +110,7 @@ def _pairs(headers: Iterable[Any] | None) -> Iterator[tuple[str, Any]]:
 
 
 def _changes(engine: Engine) -> list[Change]:
-    return [Change(**row | {"topics": frozenset(row["topics"] or ())}) for row in _rows(engine, _CHANGES)]
+    return [Change(topics=frozenset(row.pop("topics") or ()), **row) for row in _rows(engine, _CHANGES)]
 
 
 def _progress(engine: Engine) -> dict[str, SubscriberProgress]:

@@ -47,7 +47,8 @@ def divide(plan: ReadPlan, tasks: int) -> list[ReadPlan]:
     if plan.by_slice and sizes.sum() >= _RANGE_EVENTS * tasks * len(ranges):
         tables = [SliceEnds.of(one.slices).table for one in ranges]
         counts = [np.diff(table[:, 1], prepend=one.begin) for one, table in zip(ranges, tables, strict=True)]
-        task_of, by_slices = _spread(np.bincount(np.concatenate(tables)[:, 0], np.concatenate(counts)), tasks)
+        in_slices = np.bincount(np.concatenate(tables)[:, 0], np.concatenate(counts))
+        task_of, by_slices = _spread(in_slices.astype(np.int64), tasks)
         if by_slices <= _UNEVEN * largest:
             parts = sorted((part for one in ranges for part in _split(one, task_of)), key=lambda part: part[0])
     return [replace(plan, ranges=tuple(one for _, one in share)) for _, share in groupby(parts, lambda part: part[0])]

@@ -144,7 +144,8 @@ def _arrival(departure_min: Ints, clock_min: Ints, dest: npt.NDArray[np.str_], z
     day = departure_min // _DAY_MIN
     pairs, index = np.unique(np.char.add(np.char.add(dest, "@"), day.astype(np.str_)), return_inverse=True)
     offsets = np.array([_offset_min(pair, zones) for pair in pairs], dtype=np.int64)[index]
-    return departure_min + (clock_min - offsets - departure_min) % _DAY_MIN
+    flight_min: Ints = (clock_min - offsets - departure_min) % _DAY_MIN
+    return departure_min + flight_min
 
 
 def _offset_min(pair: str, zones: dict[str, str]) -> int:

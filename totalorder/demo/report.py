@@ -83,7 +83,8 @@ def expected_events(grants: Grants, published: Rows, g: Ints, airports: Sequence
     in_force = np.searchsorted([position for position, _ in grants], g) - 1
     if not len(grants):
         return np.zeros(0, dtype=np.int64)
-    return np.sort(published["event"][(in_force >= 0) & wanted[in_force, published["topic"]]])
+    events: Ints = published["event"][(in_force >= 0) & wanted[in_force, published["topic"]]]
+    return np.sort(events)
 
 
 def side(

@@ -133,7 +133,8 @@ class DomainObserver:
                 self._gather(facts)
         except BrokerUnavailable as error:
             facts["outage"] = error.what
-        return Observation(domain=self._names.domain, **{"time_ms": self._now_ms()} | facts)
+        facts.setdefault("time_ms", self._now_ms())
+        return Observation(domain=self._names.domain, **facts)
 
     def _now_ms(self) -> int:
         """Returns this machine's time, or the domain's if that is later."""

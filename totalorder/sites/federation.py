@@ -166,7 +166,8 @@ def _site(name: str, table: object) -> Site:
     kafka = table.get("kafka", {})
     if not isinstance(kafka, dict):
         raise SettingsError(f"Invalid kafka: site {name!r:.80} needs a table of client settings")
-    return Site(name=name, **(table | {"kafka": expand_locations(dict(_flat(kafka)))}))
+    fields: dict[str, Any] = table | {"kafka": expand_locations(dict(_flat(kafka)))}
+    return Site(name=name, **fields)
 
 
 def _flat(table: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, str]]:

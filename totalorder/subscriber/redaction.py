@@ -66,7 +66,7 @@ def _stand_in(error: BaseException, message: Callable[[BaseException], str], see
     made: Exception
     if isinstance(error, BaseExceptionGroup):
         members = [_stand_in(member, message, seen) for member in error.exceptions]
-        made = type(kind.__name__, (ExceptionGroup,), names)(message(error), members)
+        made: Exception = type(kind.__name__, (ExceptionGroup,), names)(message(error), members)
     else:
         made = type(kind.__name__, (Exception,), names)(message(error))
 

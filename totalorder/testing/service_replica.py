@@ -111,7 +111,7 @@ class _Copy:
         """The ids of the requests whose first commit the copy does not survive."""
         self._has_crashed = False
 
-        self._arguments = copies.blueprint.arguments | {"database": f"sqlite:///{path}"}
+        self._arguments: dict[str, Any] = copies.blueprint.arguments | {"database": f"sqlite:///{path}"}
         self._arguments["batch_size"] = schedule.batch_size or 1
         self._service = Service(**self._arguments, domain=domain.domain, bootstrap_servers=domain.bootstrap_servers)
         for register, function in copies.blueprint.registrations:

@@ -3,7 +3,7 @@
 from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from typing import Self
+from typing import Any, Self
 
 import numpy as np
 import numpy.typing as npt
@@ -40,7 +40,7 @@ class Run:
     @classmethod
     def decoded(cls, run: EncodedRun, offset: int) -> Self:
         """Convert the run of a record."""
-        arrays = {"keys": np.frombuffer(run.keys, "<u8"), "sums": np.frombuffer(run.sums, "<u4")}
+        arrays: dict[str, Any] = {"keys": np.frombuffer(run.keys, "<u8"), "sums": np.frombuffer(run.sums, "<u4")}
         return cls(**vars(run) | arrays, offset=offset)
 
     def vote_on(self, key: int) -> Vote:

@@ -1,6 +1,6 @@
 """The items that a site's stream gives to the merge. Stamped events pass through it without an object for each."""
 
-from collections.abc import Hashable, Iterator, Sequence
+from collections.abc import Hashable, Iterable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 from totalorder.sites.core.position import Within
@@ -70,7 +70,8 @@ class ItemRange(Sequence[Item]):
         return len(self._rows)
 
     def __iter__(self) -> Iterator[Item]:
-        return iter(self._first.payload.singles(self._rows))
+        singles: Iterable[Item] = self._first.payload.singles(self._rows)
+        return iter(singles)
 
     def __getitem__(self, at: Any) -> Any:
         if isinstance(at, slice):

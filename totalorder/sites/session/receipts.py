@@ -263,7 +263,7 @@ class SiteReceipts:
             errors=errors,
             out_of_order=np.full(len(g), is_late),
             inferred=inferred,
-            **_digests_of(shared) | dict(self._labels),
+            **dict(_digests_of(shared), **dict(self._labels)),
         )
 
 

@@ -298,7 +298,7 @@ class Subscriber(Hostable[Handed]):
         """Return a snapshot of the metrics."""
         found = super().metrics()
         marked = self._source.marked
-        counts = {"delivered": found.delivered - marked, "already_done": found.already_done + marked}
+        counts: dict[str, Any] = {"delivered": found.delivered - marked, "already_done": found.already_done + marked}
         return replace(found, **counts | self._window_metrics())
 
     def _window_metrics(self) -> dict[str, Any]:

@@ -247,7 +247,7 @@ class ReceiptLog:
         while self._partition is not None and self._released:
             spans = self._next_spans()
             try:
-                columns = columns_of(spans, self.journal, self.after_g) | dict(self._labels)
+                columns: dict[str, Any] = columns_of(spans, self.journal, self.after_g) | dict(self._labels)
                 receipts = Receipts(domain=self._domain, id=self._id, nonce=self._nonce, **columns)
                 self.forward(receipts, self._partition, timeout_s)
                 self._forget(spans)
