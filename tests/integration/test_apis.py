@@ -143,7 +143,7 @@ APIS = (iterator, async_for, poll, async_poll_batch, poll_batch, async_run, run)
 
 def life(take: Any, settings: dict[str, Any], count: int, on_started: Callable[[], None] = lambda: None) -> list[Event]:
     topics = ["faces-a", "faces-b"]
-    if not asyncio.iscoroutinefunction(take):
+    if not inspect.iscoroutinefunction(take):
         with Subscriber(topics, **settings) as subscriber:
             on_started()
             return take(subscriber, count)  # type: ignore[no-any-return]
@@ -198,7 +198,7 @@ def taken_over(take: Any, a: str, b: str, settings: Callable[[], dict[str, Any]]
             return runner.run(asyncio.wait_for(call, 2 * BOUND_S)) if inspect.isawaitable(call) else call
 
         def process() -> Any:
-            made: Any = (AsyncSubscriber if asyncio.iscoroutinefunction(take) else Subscriber)([a], **settings())
+            made: Any = (AsyncSubscriber if inspect.iscoroutinefunction(take) else Subscriber)([a], **settings())
             stack.callback(lambda: done(made.close()))
             if isinstance(made, AsyncSubscriber):
                 done(made.start())

@@ -57,7 +57,7 @@ def test_a_misspelt_variable_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_the_page_names_the_jars_of_the_lock() -> None:
     page = (CONF.parents[1] / "docs/operations/lineage.md").read_text(encoding="utf-8")
     for name in ("delta-spark_4.3_2.13", "spark-sql-kafka-0-10_2.13"):
-        (jar,) = (jar for jar in locked_jars("spark") if jar.name == name)
+        (jar,) = (jar for jar in locked_jars("spark-4.3") if jar.name == name)
         assert f"{jar.organisation}:{jar.name}:{jar.version}" in page
 
 

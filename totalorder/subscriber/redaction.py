@@ -63,12 +63,12 @@ def _stand_in(error: BaseException, message: Callable[[BaseException], str], see
     seen.add(id(error))
     kind = type(error)
     names = {"__module__": kind.__module__, "__qualname__": kind.__qualname__}
-    made: Exception
+    base: type[Exception] = Exception
+    arguments: list[object] = [message(error)]
     if isinstance(error, BaseExceptionGroup):
-        members = [_stand_in(member, message, seen) for member in error.exceptions]
-        made: Exception = type(kind.__name__, (ExceptionGroup,), names)(message(error), members)
-    else:
-        made = type(kind.__name__, (Exception,), names)(message(error))
+        base = ExceptionGroup
+        arguments.append([_stand_in(member, message, seen) for member in error.exceptions])
+    made: Exception = type(kind.__name__, (base,), names)(*arguments)
 
     if error.__cause__ is not None and id(error.__cause__) not in seen:
         made.__cause__ = _stand_in(error.__cause__, message, seen)
