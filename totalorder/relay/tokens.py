@@ -182,7 +182,9 @@ def sign_token(key_file: Path, claims: dict[str, Any], *, ttl_s: float, key_id: 
     else:
         raise SettingsError(f"Unsupported key type: {key_file}", remedy=remedy)
     headers = None if key_id is None else {"kid": key_id}
-    return jwt.encode({**claims, "exp": math.ceil(time.time() + ttl_s)}, key, algorithm, headers)
+    return jwt.encode(
+        {**claims, "exp": math.ceil(time.time() + ttl_s)}, jwt.Key.load(key, algorithm), algorithm, headers
+    )
 
 
 def generate_keys(key_file: Path, jwks_file: Path) -> None:

@@ -46,7 +46,7 @@ class IdentityProvider:
         """A signed JWT for this user."""
         now = int(time.time())
         claims = {"sub": user, "aud": audience, "iat": now, "exp": now + self.lifetime_s, "scope": "kafka"}
-        return jwt.encode(claims, self._key, "ES256", headers={"kid": "one"})
+        return jwt.encode(claims, jwt.Key.load(self._key, "ES256"), "ES256", headers={"kid": "one"})
 
     def settings(self, user, secret=SECRET):
         """The login in librdkafka's spelling, for a broker that has this provider's certificate."""

@@ -263,6 +263,23 @@ def test_a_row_has_its_models_methods_and_validators(domain, url):
     assert outcomes(domain, url, handle, [b'"a"', b'"b"'], models=[thing]) == [[True, "A!"], [True, "B!"]]
 
 
+def test_a_constructor_may_name_a_type_that_only_type_checkers_import(domain, url):
+    class Base(DeclarativeBase):
+        pass
+
+    class Note(Base):
+        __tablename__ = "notes"
+        id: Mapped[int] = mapped_column(primary_key=True, autoincrement=False)
+
+        def __init__(self, number: NotImported):  # noqa: F821
+            self.id = number
+
+    def handle(number: int, state):
+        return state.add(Note(number))
+
+    assert outcomes(domain, url, handle, [4], models=Base) == [{"id": 4}]
+
+
 def test_a_model_constructs_the_same_values_in_a_handler_and_stays_mapped_elsewhere(domain, url):
     class Base(MappedAsDataclass, DeclarativeBase):
         pass

@@ -32,6 +32,10 @@ class Keys:
         return {"Authorization": f"Bearer {self.token(**claims)}"}
 
 
+def signed(claims, key, algorithm):
+    return jwt.encode(claims, jwt.Key.load(key, algorithm), algorithm)
+
+
 @pytest.fixture
 def keys(tmp_path):
     return Keys(tmp_path)
@@ -50,10 +54,10 @@ def test_forged_expired_and_malformed_tokens_are_refused(keys, tmp_path):
         Keys(tmp_path, "other").token(read=["*"]): "none of the relay's keys",
         f"{header}.{part(claims)}.{signature}": "none of the relay's keys",
         f"{part({'alg': 'none'})}.{part(claims)}.": "none of the relay's keys",
-        jwt.encode(claims, keys.jwks.read_text().encode().hex(), "HS256"): "none of the relay's keys",
+        signed(claims, keys.jwks.read_text().encode().hex(), "HS256"): "none of the relay's keys",
         keys.token(-35, read=["*"]): "expired",
         keys.token(read=["*"], nbf=time.time() + 300): "not valid yet.*clocks",
-        jwt.encode({"read": ["*"]}, pem, "ES256"): "exp",
+        signed({"read": ["*"]}, pem, "ES256"): "exp",
         keys.token(read="orders"): "not a list",
         keys.token(read=["*"], where=None): "not a string",
         keys.token(read=["*"], aud="another service"): "audience",
@@ -93,7 +97,7 @@ def test_a_key_without_alg_verifies_every_algorithm_of_its_type_and_a_key_with_a
     def verify(algorithm, key, **fields):
         public = jwt.get_algorithm_by_name(algorithm).to_jwk(key.public_key(), as_dict=True)
         (tmp_path / "keys.json").write_text(json.dumps({"keys": [public | fields]}))
-        return TokenVerifier(tmp_path / "keys.json").verify(jwt.encode(claims, key, algorithm))
+        return TokenVerifier(tmp_path / "keys.json").verify(signed(claims, key, algorithm))
 
     for algorithm, key in [
         *((name, rsa_key) for name in ("RS256", "RS384", "RS512", "PS256", "PS384", "PS512")),
@@ -110,7 +114,7 @@ def test_a_key_without_alg_verifies_every_algorithm_of_its_type_and_a_key_with_a
 def test_a_token_from_a_clock_that_differs_is_served(keys, order, start_relay, claim, offset_s):
     relay = start_relay(jwks=keys.jwks, heartbeat_s=0.05)
     claims = {"read": ["orders"], "exp": time.time() + 600, claim: time.time() + offset_s}
-    token = jwt.encode(claims, keys.private.read_bytes(), "ES256")
+    token = signed(claims, keys.private.read_bytes(), "ES256")
     frames, _ = relay.exchange({"topics": ["orders"], "token": token}, frames=5)
     assert [frame["type"] for frame in frames] == ["start", *["events"] * 4]
 

@@ -932,6 +932,19 @@ def test_application_may_set_any_row_factory(tmp_path: Path) -> None:
     assert polled(mine).value == b"a2"
 
 
+def test_a_handler_may_name_a_type_that_only_type_checkers_import(shop: Shop) -> None:
+    sim, given = Simulation(), []
+    mine = subscriber(sim, shop)
+    publish(sim, "a1")
+
+    def handler(event: Event, connection: NotImported) -> None:  # noqa: F821
+        given.append(event.value)
+        mine.stop()
+
+    mine.run(handler)
+    assert given == [b"a1"]
+
+
 def test_run_refuses_a_handler_that_takes_no_connection(shop: Shop) -> None:
     sim = Simulation()
     mine = subscriber(sim, shop)
