@@ -275,9 +275,9 @@ def test_a_constructor_may_name_a_type_that_only_type_checkers_import(domain, ur
             self.id = number
 
     def handle(number: int, state):
-        return state.add(Note(number))
+        return state.add(Note(number)).id
 
-    assert outcomes(domain, url, handle, [4], models=Base) == [{"id": 4}]
+    assert outcomes(domain, url, handle, [4], models=Base) == [4]
 
 
 def test_a_model_constructs_the_same_values_in_a_handler_and_stays_mapped_elsewhere(domain, url):
