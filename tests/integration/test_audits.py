@@ -633,9 +633,11 @@ def test_small_files_may_hold_more_than_is_read_at_once(
 @pytest.mark.parametrize("name", ["a%20b", "a b", "a`b", "a#b?c*", "a\nb", "a\\b", "s3:x", "'\"", "a[1]", "a|b"])
 def test_a_root_of_any_name_is_read_as_it_is_or_left_to_spark(written: Path, tmp_path: Path, name: str) -> None:
     (tmp_path / "a b").mkdir()
+    shutil.copytree(written / "events", tmp_path / "a/b/batches")  # a misread backslash would lead here
     shutil.copytree(written / "batches", tmp_path / name / "batches")
     rows = local_reader.read_small(str(tmp_path / name), "batches")
-    assert (rows is None) == (name in ("a%20b", "a\nb", "a\\b", "a[1]", "a|b"))
+    is_left = name in ("a%20b", "a\nb", "a[1]", "a|b")
+    assert rows == (None if is_left else local_reader.read_small(str(written), "batches"))
 
 
 @pytest.mark.spark
