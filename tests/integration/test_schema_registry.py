@@ -257,7 +257,7 @@ OF_VALUE = {
     "unknown id": Trouble(r"SchemaRegistryError: Schema 99 not found \(HTTP status code 404", b"\0\0\0\0\x63\x02"),
     "no magic byte": Trouble("SerializationError: Invalid magic byte", b'{"id": 1}'),
     "too short": Trouble("SerializationError: Expecting data framing", b"{}"),
-    "cut off": Trouble("IndexError", b"\0\0\0\0\x01\x80"),
+    "cut off": Trouble("EOFError", b"\0\0\0\0\x01\x80"),
 }
 TROUBLES = OF_REGISTRY | OF_VALUE
 
