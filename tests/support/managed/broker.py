@@ -7,7 +7,7 @@ from pathlib import Path
 
 from kafka.admin import ACL, ACLFilter, ACLOperation, ACLPermissionType, ResourcePattern, ResourceType
 from kafka.protocol.admin.client_quotas import AlterClientQuotasRequest
-from managed.identity import AUDIENCE
+from managed.identity import AUDIENCE, ISSUER
 from waiting import wait_until
 
 from totalorder.kafka.kafka_python import clients as kafka_clients
@@ -117,6 +117,7 @@ class ManagedBroker(LocalBroker):
             "sasl.oauthbearer.jwks.endpoint.url": self.provider.jwks.as_uri(),
             "sasl.oauthbearer.jwt.validator.class": "org.apache.kafka.common.security.oauthbearer.BrokerJwtValidator",
             "sasl.oauthbearer.expected.audience": AUDIENCE,
+            "sasl.oauthbearer.expected.issuer": ISSUER,
             "sasl.oauthbearer.clock.skew.seconds": "0",
             "listener.name.iam.sasl.enabled.mechanisms": "OAUTHBEARER",
             "listener.name.iam.oauthbearer.sasl.jaas.config": tokens,

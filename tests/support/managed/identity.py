@@ -16,7 +16,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
 SECRET = 's3"cr\\et;='
-AUDIENCE = "kafka"
+AUDIENCE, ISSUER = "kafka", "tests"
 
 
 class IdentityProvider:
@@ -46,6 +46,7 @@ class IdentityProvider:
         """A signed JWT for this user."""
         now = int(time.time())
         claims = {"sub": user, "aud": audience, "iat": now, "exp": now + self.lifetime_s, "scope": "kafka"}
+        claims["iss"] = ISSUER
         return jwt.encode(claims, jwt.Key.load(self._key, "ES256"), "ES256", headers={"kid": "one"})
 
     def settings(self, user, secret=SECRET):
