@@ -287,7 +287,8 @@ def _for_java(key_text: str, chain_text: str, password: str | None) -> tuple[str
             "Cannot load the client key or its certificate: one is damaged, or the password is wrong",
             remedy=f"Check them and kafka.{PASSWORD}.",
         ) from None
-    if not isinstance(key, rsa.RSAPrivateKey | ec.EllipticCurvePrivateKey | dsa.DSAPrivateKey):
+    is_usual = isinstance(key, rsa.RSAPrivateKey | ec.EllipticCurvePrivateKey)
+    if not is_usual and not isinstance(key, dsa.DSAPrivateKey):  # cryptography warns at each use of that name.
         raise SettingsError(
             f"Spark's Kafka client cannot use the client key: it is an {type(key).__name__}",
             remedy="Use an RSA or ECDSA key.",
