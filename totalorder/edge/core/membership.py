@@ -1,9 +1,10 @@
 """Which peers are alive, where they are, and which of them is the gateway."""
 
 from dataclasses import dataclass
+from itertools import batched
 from random import Random
 
-from totalorder.edge.core.messages import Address, Gossip, Outbox, Roster, Who, chunks, is_link_local
+from totalorder.edge.core.messages import Address, Gossip, Outbox, Roster, Who, is_link_local
 from totalorder.edge.core.store import MemberState
 
 SILENT_ROUNDS = 150
@@ -98,8 +99,8 @@ class Membership:
         """Announce this member and, unless `brief`, its live peers."""
         now = self._state.round
         rows = [] if brief else [(peer.source, now - peer.heard, peer.candidacy) for peer in self.live()]
-        for some in list(chunks(rows, _GOSSIP_ROWS)) or [[]]:
-            self._outbox.append((Gossip(self._name, self.candidacy, self._state.uplink, some), addresses))
+        for some in list(batched(rows, _GOSSIP_ROWS, strict=False)) or [()]:
+            self._outbox.append((Gossip(self._name, self.candidacy, self._state.uplink, list(some)), addresses))
 
     def probe(self) -> None:
         """Contact one silent seed and one other silent address, so that the parts of a split find each other."""
@@ -131,7 +132,8 @@ class Membership:
         rows = [
             (p.source, p.name, p.address[0].partition("%")[0], p.address[1], now - p.heard, p.candidacy) for p in peers
         ]
-        self._outbox.extend((Roster(some), [sender.address]) for some in chunks(rows, _ROSTER_ROWS))
+        for some in batched(rows, _ROSTER_ROWS, strict=False):
+            self._outbox.append((Roster(list(some)), [sender.address]))
 
     def on_roster(self, sender: Peer, roster: Roster) -> None:
         for source, name, host, port, age, candidacy in roster.rows:

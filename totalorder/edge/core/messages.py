@@ -143,12 +143,6 @@ def is_link_local(host: str) -> bool:
     return host.startswith(("fe8", "fe9", "fea", "feb")) and host.find(":") == 4
 
 
-def chunks[Item](items: list[Item], size: int) -> Iterator[list[Item]]:
-    """Yield consecutive slices of at most `size` items."""
-    for start in range(0, len(items), size):
-        yield items[start : start + size]
-
-
 def pack(entries: Iterable[Entry]) -> Iterator[list[Entry]]:
     """Yield consecutive lists of entries that each fit into a datagram."""
     batch: list[Entry] = []

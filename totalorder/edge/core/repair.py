@@ -2,23 +2,12 @@
 
 from bisect import bisect_left, bisect_right
 from dataclasses import dataclass, field
-from itertools import islice
+from itertools import batched, islice
 from random import Random
 
 from totalorder.edge.core.log import EventLog
 from totalorder.edge.core.membership import Membership, Peer
-from totalorder.edge.core.messages import (
-    MAX_SOURCE,
-    Address,
-    Digest,
-    Holdings,
-    Outbox,
-    Page,
-    PlaceKey,
-    Query,
-    chunks,
-    pack,
-)
+from totalorder.edge.core.messages import MAX_SOURCE, Address, Digest, Holdings, Outbox, Page, PlaceKey, Query, pack
 from totalorder.edge.core.store import MemberState
 
 BARRIER_ROUNDS = 25
@@ -183,7 +172,8 @@ class Repair:
             (source, s.floor, s.floor_time, s.top) if (s := self._log.sources.get(source)) else (source, 0, 0, 0)
             for source in sources
         ]
-        self._outbox.extend((Holdings(some, kept), [to.address]) for some in chunks(rows, _HOLDINGS_ROWS))
+        for some in batched(rows, _HOLDINGS_ROWS, strict=False):
+            self._outbox.append((Holdings(list(some), kept), [to.address]))
 
     def on_holdings(self, sender: Peer, holdings: Holdings) -> None:
         now = self._state.round
