@@ -2,10 +2,9 @@
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from datetime import UTC, datetime, timedelta
 from typing import Literal, NamedTuple
 
-from totalorder.common.text import utc_text
+from totalorder.common.text import time_text
 from totalorder.sinks.audit.verdicts import Verdict
 from totalorder.sites.core.membership import NEVER, Absence
 
@@ -18,7 +17,6 @@ SLICE_TIMES, MERGED_ORDER, COMMON_ORDER, GAPS = ALL = (
     "sites-gaps",
 )
 _OF_DELIVERIES = MERGED_ORDER, COMMON_ORDER, GAPS
-_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
 Shortfall = Literal["unplaced", "receipts", "unreported"]
 _SHORTFALLS: dict[Shortfall, tuple[str, tuple[str, ...]]] = {
@@ -137,11 +135,3 @@ def verdict_of(audit: str, *, has_rows: bool, examined: int, omissions: Sequence
     if any(audit in each.audits for each in omissions):
         return "incomplete"
     return "holds" if examined else "empty"
-
-
-def time_text(time_ms: int) -> str:
-    """Format a time from the tables, which a subscriber's clock may have put out of range."""
-    try:
-        return utc_text(_EPOCH + timedelta(milliseconds=time_ms))
-    except OverflowError:
-        return f"{time_ms} ms"

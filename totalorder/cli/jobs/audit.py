@@ -22,7 +22,7 @@ from totalorder.cli.jobs.tables import (
     located,
 )
 from totalorder.cli.options import Json, escape_controls, json_line, notice_if_slow, option, pairs
-from totalorder.common.text import few
+from totalorder.common.text import few, time_text
 from totalorder.common.user_input import user_path
 from totalorder.errors import SettingsError
 
@@ -387,8 +387,6 @@ class _Board:
 
     def end_sites(self, facts: "TableFacts", not_checked: Sequence[str]) -> None:
         """Prints the returned rows, what the audits across sites could not check, and how far they checked."""
-        from totalorder.sites.coverage import time_text
-
         self._show_violations()
         if not_checked:
             print("\nnot checked:")

@@ -3,16 +3,14 @@
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import asdict
-from datetime import UTC, datetime, timedelta
 from typing import Any
 
 from totalorder.cli.options import shown
 from totalorder.cli.subscribe import bytes_field
-from totalorder.common.text import utc_text
+from totalorder.common.text import time_text
 from totalorder.sequencer.wire.receipts import REJECTED
 from totalorder.sinks.trace.timeline import Coverage, Delivery, EventTrace, SubscriberTrace, Trace
 
-_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _TIME_WIDTH, _DELAY_WIDTH = 24, 10
 _SHOWN_KEY_BYTES = 100
 _OUTCOMES = {
@@ -75,7 +73,7 @@ def _event_lines(event: EventTrace) -> Iterator[str]:
     for time_ms, text in sorted(timed, key=lambda step: step[0]):
         is_start = event.published_ms is None or text == "published"
         delay = "" if is_start else _delay(time_ms - (event.published_ms or 0))
-        yield f"  {_time(time_ms):{_TIME_WIDTH}} {delay:>{_DELAY_WIDTH}}  {text}"
+        yield f"  {time_text(time_ms):{_TIME_WIDTH}} {delay:>{_DELAY_WIDTH}}  {text}"
     for text in untimed:
         yield f"  {'':{_TIME_WIDTH}} {'':{_DELAY_WIDTH}}  {text}"
 
@@ -105,7 +103,7 @@ def _notes(delivery: Delivery) -> str:
 def _state_text(subscriber: SubscriberTrace) -> str:
     text = _STATES[subscriber.state]
     if subscriber.state == "waiting" and subscriber.last_receipt_ms is not None:
-        text += f"; its last receipt is from {_time(subscriber.last_receipt_ms)}"
+        text += f"; its last receipt is from {time_text(subscriber.last_receipt_ms)}"
     return text
 
 
@@ -114,7 +112,7 @@ def _coverage_lines(coverage: Coverage, now_ms: int) -> Iterator[str]:
         yield "The tables have no complete batch with events yet. Run `totalorder lineage` to fill them."
         return
 
-    yield f"The tables have stamps from {_time(coverage.first_ms)} to {_aged(coverage.stamped_ms, now_ms)}."
+    yield f"The tables have stamps from {time_text(coverage.first_ms)} to {_aged(coverage.stamped_ms, now_ms)}."
     receipts = "no receipts" if coverage.receipt_ms is None else f"receipts to {_aged(coverage.receipt_ms, now_ms)}"
     yield f"They have {receipts}. Times are in UTC."
     for column, events in coverage.unsearched.items():
@@ -131,16 +129,9 @@ def _key_text(key: bytes) -> str:
     return f"0x{head.hex()}{more}"
 
 
-def _time(time_ms: int) -> str:
-    try:
-        return utc_text(_EPOCH + timedelta(milliseconds=time_ms))
-    except OverflowError:  # A producer can set any timestamp.
-        return f"{time_ms} ms"
-
-
 def _aged(time_ms: int, now_ms: int) -> str:
     age = f"{_duration(abs(now_ms - time_ms))} {'ago' if now_ms >= time_ms else 'ahead of this clock'}"
-    return f"{_time(time_ms)}, {age}"
+    return f"{time_text(time_ms)}, {age}"
 
 
 def _delay(delay_ms: int) -> str:
