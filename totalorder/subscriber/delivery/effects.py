@@ -15,6 +15,7 @@ Tag = Literal["redelivered", "out_of_order"]
 """Marks an event that a previous process may have delivered, or that later events have passed."""
 
 
+@dataclass(kw_only=True, slots=True, eq=False, repr=False)
 class Deliveries:
     """Deliver these events to the application next, in this order. Their g ascend.
 
@@ -27,26 +28,13 @@ class Deliveries:
     has not advanced since the previous event of the row's topic.
     """
 
-    __slots__ = ("delivered_through", "early", "first", "names", "records", "rows", "sources")
-
-    def __init__(
-        self,
-        *,
-        rows: Rows,
-        records: RecordBlock,
-        first: int,
-        sources: Sequence[Source],
-        names: Mapping[int, str],
-        delivered_through: int,
-        early: frozenset[int] = frozenset(),
-    ) -> None:
-        self.rows = rows
-        self.records = records
-        self.first = first
-        self.early = early
-        self.sources = sources
-        self.names = names
-        self.delivered_through = delivered_through
+    rows: Rows
+    records: RecordBlock
+    first: int
+    sources: Sequence[Source]
+    names: Mapping[int, str]
+    delivered_through: int
+    early: frozenset[int] = frozenset()
 
     def __len__(self) -> int:
         return self.records.count
