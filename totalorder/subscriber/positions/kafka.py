@@ -266,9 +266,7 @@ class KafkaPositions(PositionStore):
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self.close()
 
     # --- PositionStore ------------------------------------------------------------------------------------------------
