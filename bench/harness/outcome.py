@@ -2,13 +2,16 @@
 
 import json
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
 from pathlib import Path
-from typing import Any
+from typing import Any, Self
 
 from totalorder.subscriber.validation import check_choice
+
+Columns = Sequence[tuple[str, str, int]]
+"""The heading, JSON key and decimals of each column."""
 
 
 class Size(StrEnum):
@@ -30,6 +33,12 @@ class Table:
     title: str
     columns: Sequence[str]
     rows: Sequence[Sequence[str]]
+
+    @classmethod
+    def of(cls, title: str, columns: Columns, rows: Iterable[Mapping[str, Any]]) -> Self:
+        """Formats rows of a benchmark's JSON output."""
+        cells = [[cell(row[key], digits) for _, key, digits in columns] for row in rows]
+        return cls(title=title, columns=[heading for heading, _, _ in columns], rows=cells)
 
 
 def progress(line: str) -> None:

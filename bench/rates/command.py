@@ -29,17 +29,19 @@ so confirm a limit with `--seconds 60`.
 The parts `quiet` and `advances` are described in their modules.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from typing import Any
 
 from totalorder.bench.harness.deployment import SHORT_JOB, deployed
-from totalorder.bench.harness.outcome import Outcome, Request, Size, Table, cell, progress
+from totalorder.bench.harness.outcome import Columns, Outcome, Request, Size, Table, progress
 from totalorder.bench.rates import advances, backlog, quiet, ramp
 from totalorder.bench.rates.plan import PARTS, PLANS
 
-Columns = Sequence[tuple[str, str, int]]
-"""The heading, JSON key and decimals of each column."""
+_PARTITIONS = ("partitions", "partitions", 0)
+_WAY = ("way", "way", 0)
 _BACKLOG: Columns = (
+    _PARTITIONS,
+    _WAY,
     ("events/s", "events_per_s", 0),
     ("CPU µs", "cpu_us_per_event", 2),
     ("CPU ratio", "cpu_ratio", 2),
@@ -48,6 +50,8 @@ _BACKLOG: Columns = (
     ("MB ratio", "memory_ratio", 2),
 )
 _STEPS: Columns = (
+    _PARTITIONS,
+    _WAY,
     ("events/s", "rate", 0),
     ("p50", "p50_ms", 1),
     ("plain", "plain_p50_ms", 1),
@@ -56,6 +60,7 @@ _STEPS: Columns = (
     ("behind", "behind", 0),
 )
 _ADVANCES: Columns = (
+    _PARTITIONS,
     ("events per batch", "batch_limit", 0),
     ("sampler's writer", "writer_us", 2),
     ("planner", "planner_us", 2),
@@ -63,6 +68,7 @@ _ADVANCES: Columns = (
     ("live reader", "reader_us", 2),
 )
 _QUIET: Columns = (
+    _PARTITIONS,
     ("own + other events/s", "case", 0),
     ("cores", "cores", 4),
     ("plain", "plain_cores", 4),
@@ -115,15 +121,4 @@ def tables(data: Mapping[str, Any]) -> list[Table]:
         ("CPU per advance, µs", _ADVANCES, data.get("advances")),
         ("A quiet service's CPU, requests and latency in ms", _QUIET, data.get("quiet")),
     )
-    return [_table(title, columns, rows) for title, columns, rows in parts if rows]
-
-
-def _table(title: str, columns: Columns, rows: Sequence[Mapping[str, Any]]) -> Table:
-    names = ("partitions", "way") if "way" in rows[0] else ("partitions",)
-    return Table(
-        title=title,
-        columns=(", ".join(names), *(heading for heading, _, _ in columns)),
-        rows=[
-            (" ".join(str(row[key]) for key in names), *(cell(row[key], at) for _, key, at in columns)) for row in rows
-        ],
-    )
+    return [Table.of(title, columns, rows) for title, columns, rows in parts if rows]

@@ -39,7 +39,7 @@ _FLAG_GROUPS = {
 }
 """The groups of a long command. A flag that is in no group counts as common, and comes first."""
 _OWN_FLAG_GROUPS = {
-    "bench rates": {"Backlog": "events backlog-rate linger-ms"},
+    "bench rates": {"Backlog": "events linger-ms"},
     "reshard": {"New layout": "shards stamps-partitions"},
     "lineage": {"Compaction": "compact auto-compact retention-days delete-before"},
     "read": {"Relays": "relay token-file"},
