@@ -16,21 +16,18 @@ Bandwidth. 1,000 clients are spread evenly over five sites, with m = 2. `paper` 
 of the bytes is measured in the same phases as the latency.
 """
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import Any
 
 from totalorder.bench.figures.live import Domains, LoadPoint, Seen, measured
-from totalorder.bench.figures.panels import draw_all
-from totalorder.bench.figures.paper import SERVERS, Forwarded, forwarded_by_site
-from totalorder.bench.figures.size import TimestampSize, timestamp_sizes
+from totalorder.bench.figures.panels import Point, Series, draw_all
+from totalorder.bench.figures.paper import SERVERS, forwarded_by_site
+from totalorder.bench.figures.size import timestamp_sizes
 from totalorder.bench.harness.outcome import Outcome, Request, Size, Table, progress, write_json
 from totalorder.bench.workload import SHAPES, Workload
 
 TOPICS = 1_000
-Sizes = Mapping[tuple[float, int], Mapping[int, TimestampSize]]
-"""Timestamp sizes by (shape, topic-subscriptions) and then by m."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -97,115 +94,60 @@ PLANS = {
 }
 
 
-@dataclass(frozen=True, kw_only=True)
-class Found:
-    """All measurements of a run."""
-
-    sizes: Sizes
-    forwarded: Mapping[tuple[float, int], Forwarded]
-    """Keyed by (shape, topic-subscriptions)."""
-    live: Mapping[LoadPoint, Seen]
-
-
 def run(request: Request) -> Outcome:
-    """Measures all figures. The outcome writes the plots and the data to `request.out`."""
+    """Measures all figures. The outcome writes the plots and the data to `request.out`.
+
+    Each part of the data has a list of points for each shape.
+    """
     plan = PLANS[request.size]
-    found = Found(
-        sizes=_sizes(plan),
-        forwarded=_forwarded(plan),
-        live=measured(plan.live, plan.loads()),
+    data = {
+        "size": _by_shape(lambda shape: [_size(plan, shape, size) for size in plan.sizes]),
+        "forwarded": _by_shape(lambda shape: [_forwarded(plan, shape, count) for count in plan.subscriptions]),
+    }
+    seen = measured(plan.live, plan.loads())
+    data["by_rate"] = _by_shape(lambda shape: [_live(load, seen[load]) for load in plan.by_rate(shape)])
+    data["by_subscriptions"] = _by_shape(
+        lambda shape: [_live(load, seen[load]) for load in plan.by_subscriptions(shape)]
     )
-    data = summary(plan, found)
 
     def write() -> list[Path]:
         return [*draw_all(request.out, data), write_json(request.out / "figures.json", data)]
 
-    return Outcome(data=data, tables=tables(data), write=write)
-
-
-def _sizes(plan: FiguresPlan) -> Sizes:
-    found = {}
-    for shape in SHAPES:
-        for size in plan.sizes:
-            progress(f"Timestamp size, shape {shape}: {plan.clients:,} clients with {size} topics each")
-            found[shape, plan.clients * size] = timestamp_sizes(
-                Workload(topics=TOPICS, shape=shape), plan.clients, size, plan.events
-            )
-    return found
-
-
-def _forwarded(plan: FiguresPlan) -> dict[tuple[float, int], Forwarded]:
-    progress("Computing the traffic between the paper's servers")
-    clients = plan.live.subscribers
-    return {
-        (shape, count): forwarded_by_site(Workload(topics=TOPICS, shape=shape), clients, count // clients, plan.draws)
-        for shape in SHAPES
-        for count in plan.subscriptions
-    }
-
-
-# --- results ----------------------------------------------------------------------------------------------------------
-
-
-def summary(plan: FiguresPlan, found: Found) -> dict[str, Any]:
-    """Returns the benchmark's JSON output."""
-
-    def live(axis: str, loads: Callable[[float], list[LoadPoint]], *names: str) -> dict[str, Any]:
-        return {
-            str(shape): [
-                {axis: getattr(load, axis)} | {name: round(getattr(found.live[load], name), 3) for name in names}
-                for load in loads(shape)
-            ]
-            for shape in SHAPES
-        }
-
-    delay, share = ("mean_ms", "p50_ms", "p99_ms"), ("stamps_share", "event_bytes", "stamp_bytes")
-    return {
-        "size": {str(shape): _size_points(shape, found.sizes) for shape in SHAPES},
-        "latency_by_rate": live("rate", plan.by_rate, *delay),
-        "throughput_by_rate": live("rate", plan.by_rate, "stamps_per_s"),
-        "latency_by_subscriptions": live("subscriptions", plan.by_subscriptions, *delay),
-        "throughput_by_subscriptions": live("subscriptions", plan.by_subscriptions, "stamps_per_s"),
-        "bandwidth": {
-            "paper": {str(shape): _server_points(shape, found.forwarded) for shape in SHAPES},
-            "between_managers": 0,
-            "by_rate": live("rate", plan.by_rate, *share),
-            "by_subscriptions": live("subscriptions", plan.by_subscriptions, *share),
-        },
-    }
-
-
-def _size_points(shape: float, sizes: Sizes) -> list[dict[str, Any]]:
-    return [
-        {"subscriptions": count, **_rounded(by_m[2]), "m1": _rounded(by_m[1])}
-        for (of, count), by_m in sizes.items()
-        if of == shape
-    ]
-
-
-def _rounded(size: TimestampSize) -> dict[str, float]:
-    return {name: round(value, 2) for name, value in asdict(size).items()}
-
-
-def _server_points(shape: float, found: Mapping[tuple[float, int], Forwarded]) -> list[dict[str, Any]]:
-    return [
-        {"subscriptions": count, **{name: each.round(4).tolist() for name, each in vars(forwarded).items()}}
-        for (of, count), forwarded in found.items()
-        if of == shape
-    ]
-
-
-def tables(data: Mapping[str, Any]) -> list[Table]:
-    """Formats the summary as tables."""
-    return [
+    tables = [
         _size_table(data["size"]),
-        _live_table("rate", "events/s", data),
-        _live_table("subscriptions", "subscriptions", data),
-        _server_table(data["bandwidth"]["paper"]),
+        _live_table(data["by_rate"], "rate", "events/s", "9, 10"),
+        _live_table(data["by_subscriptions"], "subscriptions", "subscriptions", "13, 14"),
+        _server_table(data["forwarded"]),
     ]
+    return Outcome(data=data, tables=tables, write=write)
 
 
-def _size_table(sizes: Mapping[str, Sequence[Mapping[str, Any]]]) -> Table:
+def _by_shape(points: Callable[[float], list[Point]]) -> Series:
+    return {str(shape): points(shape) for shape in SHAPES}
+
+
+def _size(plan: FiguresPlan, shape: float, size: int) -> Point:
+    progress(f"Timestamp size, shape {shape}: {plan.clients:,} clients with {size} topics each")
+    by_m = timestamp_sizes(Workload(topics=TOPICS, shape=shape), plan.clients, size, plan.events)
+    return {"subscriptions": plan.clients * size, **_rounded(asdict(by_m[2]), 2), "m1": _rounded(asdict(by_m[1]), 2)}
+
+
+def _forwarded(plan: FiguresPlan, shape: float, count: int) -> Point:
+    progress(f"Traffic between the paper's servers, shape {shape}: {count:,} subscriptions")
+    clients = plan.live.subscribers
+    found = forwarded_by_site(Workload(topics=TOPICS, shape=shape), clients, count // clients, plan.draws)
+    return {"subscriptions": count, **{name: each.round(4).tolist() for name, each in vars(found).items()}}
+
+
+def _live(load: LoadPoint, seen: Seen) -> Point:
+    return asdict(load) | _rounded(asdict(seen) | {"stamps_share": seen.stamps_share}, 3)
+
+
+def _rounded(values: Mapping[str, float], digits: int) -> dict[str, float]:
+    return {name: round(value, digits) for name, value in values.items()}
+
+
+def _size_table(sizes: Series) -> Table:
     return Table(
         title="Timestamp size, entries (figures 7, 8)",
         columns=("shape", "subscriptions", "m=2 mean", "std", "delta", "m=1 mean", "std", "delta"),
@@ -221,25 +163,24 @@ def _size_cells(size: Mapping[str, float]) -> list[str]:
     return [f"{size[name]:.1f}" for name in ("mean", "std", "delta_entries")]
 
 
-def _live_table(axis: str, title: str, data: Mapping[str, Any]) -> Table:
-    delays, speeds = data[f"latency_by_{axis}"], data[f"throughput_by_{axis}"]
-    shares = data["bandwidth"][f"by_{axis}"]
-    figures = {"rate": "9, 10", "subscriptions": "13, 14"}[axis]
+def _live_table(series: Series, axis: str, title: str, figures: str) -> Table:
+    formats = {
+        axis: ",",
+        **dict.fromkeys(("mean_ms", "p50_ms", "p99_ms", "stamps_per_s"), ",.0f"),
+        "stamps_share": ".1%",
+    }
     return Table(
         title=f"From publishing to stamp, ms (figures {figures})",
         columns=("shape", title, "mean", "p50", "p99", "stamps/s", "of bytes"),
         rows=[
-            (
-                *(shape, f"{delay[axis]:,}", *(f"{delay[name]:,.0f}" for name in ("mean_ms", "p50_ms", "p99_ms"))),
-                *(f"{speed['stamps_per_s']:,.0f}", f"{share['stamps_share']:.1%}"),
-            )
-            for shape in delays
-            for delay, speed, share in zip(delays[shape], speeds[shape], shares[shape], strict=True)
+            [shape, *(format(point[name], spec) for name, spec in formats.items())]
+            for shape, points in series.items()
+            for point in points
         ],
     )
 
 
-def _server_table(paper: Mapping[str, Sequence[Mapping[str, Any]]]) -> Table:
+def _server_table(paper: Series) -> Table:
     return Table(
         title="Forwarded to other servers by the paper's protocol (figures 11, 12)",
         columns=("shape", "subscriptions", "counted", *(str(number) for number in range(1, SERVERS + 1))),

@@ -1,6 +1,6 @@
 """Defines the plots, which show the measurements next to the values stated in the paper's text."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -10,23 +10,42 @@ from totalorder.bench.harness.plots import Panel, Points, draw
 _SUBSCRIPTIONS = "total topic-subscriptions"
 _RATE = "events/s published"
 _SERVERS = [str(number) for number in range(1, SERVERS + 1)]
-Data = Mapping[str, Any]
+_LIVE_AXES = {"rate": _RATE, "subscriptions": _SUBSCRIPTIONS}
+
+Point = Mapping[str, Any]
+Series = Mapping[str, Sequence[Point]]
+"""The points of each line, by shape."""
 
 
-def draw_all(out: Path, data: Data) -> list[Path]:
+def draw_all(out: Path, data: Mapping[str, Series]) -> list[Path]:
     """Writes the four images and returns their paths."""
-    return [
-        draw(out / "figures-size.png", _size(data["size"])),
-        draw(out / "figures-latency.png", _latency(data)),
-        draw(out / "figures-throughput.png", _throughput(data)),
-        draw(out / "figures-bandwidth.png", _bandwidth(data["bandwidth"])),
-    ]
+    by_rate, by_subscriptions = data["by_rate"], data["by_subscriptions"]
+    latency_limit = {"below 300 ms (0.901)": [(rate, 300) for rate in _ends(by_rate, "rate")]}
+    peak = {"peak, more than 4k (0.901)": [(5_000, 4_000)]}
+    images = {
+        "size": _size(data["size"]),
+        "latency": [
+            _latency("Latency by event rate (fig. 9)", by_rate, "rate", latency_limit),
+            _latency("Latency by subscriptions (fig. 13)", by_subscriptions, "subscriptions", {}),
+        ],
+        "throughput": [
+            _throughput("Throughput by event rate (fig. 10)", by_rate, "rate", peak),
+            _throughput("Throughput by subscriptions (fig. 14)", by_subscriptions, "subscriptions", {}),
+        ],
+        "bandwidth": [
+            _forwarded(data["forwarded"], "0.901", 11),
+            _forwarded(data["forwarded"], "0.349", 12),
+            _share(by_rate, "rate"),
+            _share(by_subscriptions, "subscriptions"),
+        ],
+    }
+    return [draw(out / f"figures-{name}.png", panels) for name, panels in images.items()]
 
 
-def _size(sizes: Data) -> list[Panel]:
+def _size(sizes: Series) -> list[Panel]:
     by_m = {
         **{f"{shape}, m = 2": points for shape, points in sizes.items()},
-        **{f"{shape}, m = 1": [point | point["m1"] for point in points] for shape, points in sizes.items()},
+        **{f"{shape}, m = 1": [{**point, **point["m1"]} for point in points] for shape, points in sizes.items()},
     }
     return [
         Panel(
@@ -47,52 +66,21 @@ def _size(sizes: Data) -> list[Panel]:
     ]
 
 
-def _latency(data: Data) -> list[Panel]:
-    first, last = _ends(data["latency_by_rate"], "rate")
-    paper = {"below 300 ms (0.901)": [(first, 300), (last, 300)]}
-    return [
-        Panel(
-            title=title,
-            x=x,
-            y="ms from publishing to stamp",
-            lines=_lines(data[f"latency_by_{axis}"], axis, "mean_ms", ", mean"),
-            dashed=_lines(data[f"latency_by_{axis}"], axis, "p99_ms", ", p99"),
-            paper=of,
-        )
-        for title, x, axis, of in (
-            ("Latency by event rate (fig. 9)", _RATE, "rate", paper),
-            ("Latency by subscriptions (fig. 13)", _SUBSCRIPTIONS, "subscriptions", {}),
-        )
-    ]
+def _latency(title: str, series: Series, axis: str, paper: Mapping[str, Points]) -> Panel:
+    means = _lines(series, axis, "mean_ms", ", mean")
+    tails = _lines(series, axis, "p99_ms", ", p99")
+    return Panel(
+        title=title, x=_LIVE_AXES[axis], y="ms from publishing to stamp", lines=means, dashed=tails, paper=paper
+    )
 
 
-def _throughput(data: Data) -> list[Panel]:
-    paper = {"peak, more than 4k (0.901)": [(5_000, 4_000)]}
-    return [
-        Panel(
-            title=title,
-            x=x,
-            y="stamps/s",
-            lines=_lines(data[f"throughput_by_{axis}"], axis, "stamps_per_s"),
-            paper=of,
-            log_y=axis == "rate",
-        )
-        for title, x, axis, of in (
-            ("Throughput by event rate (fig. 10)", _RATE, "rate", paper),
-            ("Throughput by subscriptions (fig. 14)", _SUBSCRIPTIONS, "subscriptions", {}),
-        )
-    ]
+def _throughput(title: str, series: Series, axis: str, paper: Mapping[str, Points]) -> Panel:
+    lines = _lines(series, axis, "stamps_per_s")
+    return Panel(title=title, x=_LIVE_AXES[axis], y="stamps/s", lines=lines, paper=paper, log_y=axis == "rate")
 
 
-def _bandwidth(data: Data) -> list[Panel]:
-    return [
-        *(_forwarded(data["paper"][shape][0], shape, figure) for shape, figure in (("0.901", 11), ("0.349", 12))),
-        _share(data["by_rate"], "rate", _RATE),
-        _share(data["by_subscriptions"], "subscriptions", _SUBSCRIPTIONS),
-    ]
-
-
-def _forwarded(point: Data, shape: str, figure: int) -> Panel:
+def _forwarded(series: Series, shape: str, figure: int) -> Panel:
+    point = series[shape][0]
     return Panel(
         title=f"Forwarded by the paper's protocol, {shape} (fig. {figure})",
         x="server",
@@ -105,19 +93,19 @@ def _forwarded(point: Data, shape: str, figure: int) -> Panel:
     )
 
 
-def _share(points: Data, axis: str, x: str) -> Panel:
+def _share(points: Series, axis: str) -> Panel:
     shares = {
         f"shape {shape}, stamps": [(point[axis], 100 * point["stamps_share"]) for point in of]
         for shape, of in points.items()
     }
     between = {"between managers": [(end, 0.0) for end in _ends(points, axis)]}
-    return Panel(title=f"totalorder, by {axis}", x=x, y="% of the log's bytes", lines=shares | between)
+    return Panel(title=f"totalorder, by {axis}", x=_LIVE_AXES[axis], y="% of the log's bytes", lines=shares | between)
 
 
-def _lines(points: Data, x: str, y: str, suffix: str = "") -> dict[str, Points]:
+def _lines(points: Series, x: str, y: str, suffix: str = "") -> dict[str, Points]:
     return {f"shape {name}{suffix}": [(point[x], point[y]) for point in of] for name, of in points.items()}
 
 
-def _ends(points: Data, axis: str) -> tuple[float, float]:
+def _ends(points: Series, axis: str) -> tuple[float, float]:
     of = [point[axis] for point in next(iter(points.values()))]
     return min(of), max(of)

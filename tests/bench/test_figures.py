@@ -9,15 +9,14 @@ import pytest
 from models.paper import PaperModel
 
 from totalorder.bench.domain import Domain
-from totalorder.bench.figures.command import PLANS, FiguresPlan, Found, summary as data_of, tables
+from totalorder.bench.figures import command
 from totalorder.bench.figures.live import Seen, SendTimes, stamp_times, summary, times_of
-from totalorder.bench.figures.panels import draw_all
 from totalorder.bench.figures.paper import SERVERS, Forwarded, forwarded, forwarded_by_site
 from totalorder.bench.figures.size import TimestampSize, delta_entries, timestamp_sizes
-from totalorder.bench.harness.outcome import Size
+from totalorder.bench.harness.outcome import Request, Size
 from totalorder.bench.harness.stamps import Arrival
 from totalorder.bench.harness.topics import TOPICS
-from totalorder.bench.workload import SHAPES, Ints, Workload, co_subscriptions, sequencing_groups
+from totalorder.bench.workload import Ints, Workload, co_subscriptions, sequencing_groups
 from totalorder.errors import Error
 from totalorder.sequencer.wire.stamps_codec import encode_stamps
 
@@ -137,23 +136,24 @@ def test_speed_counts_up_to_the_last_stamp_and_bytes_are_an_event() -> None:
     assert (seen.event_bytes, seen.stamp_bytes, seen.stamps_share) == (250, 62.5, 0.2)
 
 
-def found_for(plan: FiguresPlan) -> Found:
+@pytest.fixture
+def fixed_measurements(monkeypatch: pytest.MonkeyPatch) -> None:
     size = TimestampSize(mean=46.0, std=100.0, delta_entries=18.0)
     seen = Seen(
         events=1, mean_ms=1.0, p50_ms=1.0, p99_ms=2.0, stamps_per_s=4_000.0, event_bytes=200.0, stamp_bytes=50.0
     )
     share = Forwarded(once=np.linspace(0, 1, SERVERS), per_manager=np.linspace(0, 0.5, SERVERS))
-    return Found(
-        sizes={(shape, plan.clients * of): {2: size, 1: size} for shape in SHAPES for of in plan.sizes},
-        forwarded={(shape, count): share for shape in SHAPES for count in plan.subscriptions},
-        live=dict.fromkeys(plan.loads(), seen),
-    )
+    monkeypatch.setattr(command, "timestamp_sizes", lambda *_: {2: size, 1: size})
+    monkeypatch.setattr(command, "forwarded_by_site", lambda *_: share)
+    monkeypatch.setattr(command, "measured", lambda _, loads: dict.fromkeys(loads, seen))
 
 
+@pytest.mark.usefixtures("fixed_measurements")
 @pytest.mark.parametrize("size", Size)
-def test_results_appear_in_the_data_and_the_tables(size: Size) -> None:
-    plan = PLANS[size]
-    data = json.loads(json.dumps(data_of(plan, found_for(plan))))
+def test_results_appear_in_the_data_and_the_tables(size: Size, tmp_path: Path) -> None:
+    plan = command.PLANS[size]
+    outcome = command.run(Request(size=size, out=tmp_path))
+    data = json.loads(json.dumps(outcome.data))
     assert data["size"]["0.349"][0] == {
         "subscriptions": plan.clients * plan.sizes[0],
         "mean": 46.0,
@@ -161,18 +161,17 @@ def test_results_appear_in_the_data_and_the_tables(size: Size) -> None:
         "delta_entries": 18.0,
         "m1": {"mean": 46.0, "std": 100.0, "delta_entries": 18.0},
     }
-    assert [point["rate"] for point in data["throughput_by_rate"]["0.901"]] == list(plan.rates)
-    assert [point["subscriptions"] for point in data["latency_by_subscriptions"]["0.901"]] == list(plan.subscriptions)
-    assert data["bandwidth"]["by_rate"]["0.901"][0]["stamps_share"] == 0.2
-    shown = tables(data)
-    assert all(len(row) == len(table.columns) for table in shown for row in table.rows)
+    assert [point["rate"] for point in data["by_rate"]["0.901"]] == list(plan.rates)
+    assert [point["subscriptions"] for point in data["by_subscriptions"]["0.901"]] == list(plan.subscriptions)
+    assert data["by_rate"]["0.901"][0]["stamps_share"] == 0.2
+    assert all(len(row) == len(table.columns) for table in outcome.tables for row in table.rows)
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("fixed_measurements")
 def test_every_picture_is_on_the_page(tmp_path: Path) -> None:
-    plan = PLANS[Size.FULL]
-    data = data_of(plan, found_for(plan))
+    *pictures, _ = command.run(Request(size=Size.FULL, out=tmp_path / "new")).write()
     text = (Path(__file__).parents[2] / "docs/performance/papers.md").read_text(encoding="utf-8")
-    for path in draw_all(tmp_path / "new", data):
+    for path in pictures:
         assert path.read_bytes().startswith(b"\x89PNG")
         assert f"]({path.name})" in text
