@@ -25,8 +25,8 @@ def run(request: Request) -> Outcome:
     found = experiments.sweeps(request.size)
     costly, free = (experiments.compare(table, found, name) for name in (INCREMENTAL, FREE_INDEX))
     comparisons = {
-        what: {"published": stated, "simulated": simulated, "free indexing": free[what][1]}
-        for what, (stated, simulated) in costly.items()
+        what: {"published": stated, "simulated": costly[what], "free indexing": free[what]}
+        for what, stated in published.VALUES.items()
     }
     data = {
         "table_1": {name: _summary(runs) for name, runs in table.items()},

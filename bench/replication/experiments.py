@@ -5,7 +5,7 @@ from dataclasses import dataclass, replace
 from statistics import fmean
 
 from totalorder.bench.harness.outcome import Size, progress
-from totalorder.bench.replication import product, published
+from totalorder.bench.replication import product
 from totalorder.bench.replication.metrics import Metrics, evaluate
 from totalorder.bench.replication.protocols import PROTOCOLS, Mode, Protocol, Replication, simulate
 from totalorder.bench.replication.workload import FailoverScenario, FailoverWorkload, generate
@@ -101,10 +101,8 @@ def sweeps(size: Size) -> dict[str, Sweep]:
     }
 
 
-def compare(
-    table: Mapping[str, Sequence[Metrics]], found: Mapping[str, Sweep], incremental: str
-) -> dict[str, tuple[float, float]]:
-    """Return each ratio and degree that the paper's text states, with its simulated counterpart.
+def compare(table: Mapping[str, Sequence[Metrics]], found: Mapping[str, Sweep], incremental: str) -> dict[str, float]:
+    """Return the simulated counterpart of each of `published.VALUES`.
 
     `incremental` is INCREMENTAL or FREE_INDEX.
     """
@@ -120,42 +118,19 @@ def compare(
     def ordering(sweep: str, name: str = incremental) -> list[float]:
         return found[sweep].line(name, "ordering_degree")
 
+    resumption = ("resumption_ms", incremental, SYNCHRONOUS)
     return {
-        "PDRD, Increm / Synch, most subscriptions": (
-            published.RESUMPTION_BY_SUBSCRIPTIONS,
-            ratios("subscriptions", "resumption_ms", incremental, SYNCHRONOUS)[-1],
-        ),
-        "PDRD, Increm / Synch, 500 pending": (
-            published.RESUMPTION_BY_FANOUT,
-            fmean(ratios("fanout", "resumption_ms", incremental, SYNCHRONOUS)),
-        ),
-        "Replication time, Synch / Increm": (
-            published.REPLICATION_TIME,
-            ratios("subscriptions", "replication_ms", SYNCHRONOUS, incremental)[-1],
-        ),
-        "Fraction dropped, Basic": (published.BASIC_DROPPED, fmean(each.dropped for each in table[BASIC])),
-        "Ordering degree, Increm": (published.ORDERING, fmean(ordering("subscriptions"))),
-        "Lowest degree by fan-out, Increm": (published.LOWEST_ORDERING_BY_FANOUT, min(ordering("fanout"))),
-        "Lowest degree, Basic-MS": (published.LOWEST_ORDERING_BASIC_MS, min(ordering("congestion", "Basic-MS"))),
-        "Lowest degree, Increm-MS": (
-            published.LOWEST_ORDERING_INCREMENTAL_MS,
-            min(ordering("congestion", "Increm-MS")),
-        ),
-        "PDRD, 20 neighbours / 1": (published.RESUMPTION_WITH_20_NEIGHBOURS, growth("neighbours", "resumption_ms")),
-        "PDRD, 20 / 1, 500 subscriptions each": (
-            published.RESUMPTION_WITH_20_FULL_NEIGHBOURS,
-            growth("full_neighbours", "resumption_ms"),
-        ),
-        "Replication time, the same": (
-            published.REPLICATION_WITH_20_FULL_NEIGHBOURS,
-            growth("full_neighbours", "replication_ms"),
-        ),
-        "LMPT, Synch-MS-RO / Synch-MS": (
-            published.REORDERING_LAST_PENDING,
-            fmean(ratios("congestion", "last_pending_ms", "Synch-MS-RO", "Synch-MS")),
-        ),
-        "Throughput, Synch-MS / no replica": (
-            published.BALANCED_THROUGHPUT,
-            fmean(ratios("congestion", "finished_ms", UNBALANCED, "Synch-MS")),
-        ),
+        "PDRD, Increm / Synch, most subscriptions": ratios("subscriptions", *resumption)[-1],
+        "PDRD, Increm / Synch, 500 pending": fmean(ratios("fanout", *resumption)),
+        "Replication time, Synch / Increm": ratios("subscriptions", "replication_ms", SYNCHRONOUS, incremental)[-1],
+        "Fraction dropped, Basic": fmean(each.dropped for each in table[BASIC]),
+        "Ordering degree, Increm": fmean(ordering("subscriptions")),
+        "Lowest degree by fan-out, Increm": min(ordering("fanout")),
+        "Lowest degree, Basic-MS": min(ordering("congestion", "Basic-MS")),
+        "Lowest degree, Increm-MS": min(ordering("congestion", "Increm-MS")),
+        "PDRD, 20 neighbours / 1": growth("neighbours", "resumption_ms"),
+        "PDRD, 20 / 1, 500 subscriptions each": growth("full_neighbours", "resumption_ms"),
+        "Replication time, the same": growth("full_neighbours", "replication_ms"),
+        "LMPT, Synch-MS-RO / Synch-MS": fmean(ratios("congestion", "last_pending_ms", "Synch-MS-RO", "Synch-MS")),
+        "Throughput, Synch-MS / no replica": fmean(ratios("congestion", "finished_ms", UNBALANCED, "Synch-MS")),
     }

@@ -5,8 +5,8 @@ from pathlib import Path
 from typing import Any
 
 from totalorder.bench.harness.plots import drawing
-from totalorder.bench.replication import published
 from totalorder.bench.replication.experiments import FREE_INDEX, INCREMENTAL, PRODUCT, UNBALANCED, Sweep
+from totalorder.bench.replication.published import INCREMENTAL_RESUMPTION_MS, VALUES
 
 _LABELS = {
     "resumption_ms": "resumption delay, PDRD (ms)",
@@ -33,13 +33,13 @@ def failover(path: Path, found: Mapping[str, Sweep]) -> Path:
                 for name in found[sweep].runs:
                     _line(axes, found[sweep], name, metric)
                 _label(axes, label, metric, log_x=sweep == "subscriptions", log_y=True)
-        incremental = published.INCREMENTAL_RESUMPTION_MS
-        grid[0][0].plot(10_000, incremental, "k*", markersize=9)
-        _point(grid[0][0], 10_000, incremental / published.RESUMPTION_BY_SUBSCRIPTIONS, "Synch and Increm")
+        synchronous_ms = INCREMENTAL_RESUMPTION_MS / VALUES["PDRD, Increm / Synch, most subscriptions"]
+        grid[0][0].plot(10_000, INCREMENTAL_RESUMPTION_MS, "k*", markersize=9)
+        _point(grid[0][0], 10_000, synchronous_ms, "Synch and Increm")
         grid[0][0].set_ylim(top=60_000)
-        _level(grid[0][1], published.ORDERING, "Increm")
-        _level(grid[1][1], published.LOWEST_ORDERING_BY_FANOUT, "Increm, lowest")
-        _level(grid[2][1], published.ORDERING, "Increm")
+        _level(grid[0][1], VALUES["Ordering degree, Increm"], "Increm")
+        _level(grid[1][1], VALUES["Lowest degree by fan-out, Increm"], "Increm, lowest")
+        _level(grid[2][1], VALUES["Ordering degree, Increm"], "Increm")
         figure.legend(*grid[0][0].get_legend_handles_labels(), loc="outside upper center", ncols=5)
     return path
 
@@ -48,25 +48,15 @@ def balancing(path: Path, found: Mapping[str, Sweep]) -> Path:
     """Plot the counterparts of Figure 10 in the first row, and of Figure 11 in the second."""
     with drawing(path, 2, 3, inches=(11, 6.5), dpi=90) as (figure, (neighbours, congestion)):
         panels = (
-            ("neighbours", "resumption_ms", "1,000 subscriptions in all", published.RESUMPTION_WITH_20_NEIGHBOURS),
-            (
-                "full_neighbours",
-                "resumption_ms",
-                "500 subscriptions each",
-                published.RESUMPTION_WITH_20_FULL_NEIGHBOURS,
-            ),
-            (
-                "full_neighbours",
-                "replication_ms",
-                "500 subscriptions each",
-                published.REPLICATION_WITH_20_FULL_NEIGHBOURS,
-            ),
+            ("neighbours", "resumption_ms", "1,000 subscriptions in all", "PDRD, 20 neighbours / 1"),
+            ("full_neighbours", "resumption_ms", "500 subscriptions each", "PDRD, 20 / 1, 500 subscriptions each"),
+            ("full_neighbours", "replication_ms", "500 subscriptions each", "Replication time, the same"),
         )
-        for axes, (sweep, metric, label, growth) in zip(neighbours, panels, strict=True):
+        for axes, (sweep, metric, label, claim) in zip(neighbours, panels, strict=True):
             for name, style in ((INCREMENTAL, "-"), (FREE_INDEX, ":")):
                 line = found[sweep].line(name, metric)
                 axes.plot(found[sweep].x, [y / line[0] for y in line], linestyle=style, label=name, **_STYLES["Increm"])
-            _point(axes, 20, growth, "Increm")
+            _point(axes, 20, VALUES[claim], "Increm")
             axes.set(xlabel=f"neighbours, {label}", ylabel=f"{_LABELS[metric].removesuffix(' (ms)')}, relative")
             axes.set(xticks=(1, 5, 10, 15, 20), ylim=(0, None))
             axes.grid(alpha=0.3)
@@ -76,8 +66,8 @@ def balancing(path: Path, found: Mapping[str, Sweep]) -> Path:
                 if name != UNBALANCED or metric == "finished_ms":
                     _line(axes, found["congestion"], name, metric)
             _label(axes, "slowdown of the faulty broker", metric, log_x=False, log_y=False)
-        _level(congestion[0], published.LOWEST_ORDERING_BASIC_MS, "Basic-MS, lowest")
-        _level(congestion[0], published.LOWEST_ORDERING_INCREMENTAL_MS, "Increm-MS, lowest")
+        _level(congestion[0], VALUES["Lowest degree, Basic-MS"], "Basic-MS, lowest")
+        _level(congestion[0], VALUES["Lowest degree, Increm-MS"], "Increm-MS, lowest")
         figure.legend(*congestion[2].get_legend_handles_labels(), loc="outside lower center", ncols=7)
     return path
 

@@ -18,23 +18,20 @@ REFUTED = "Increm-MS-RO"
 
 INCREMENTAL_RESUMPTION_MS = 7_300
 """Figure 7a, at 10,000 subscriptions."""
-RESUMPTION_BY_SUBSCRIPTIONS = 0.53
-"""Figure 7a: incremental divided by synchronous, at 10,000 subscriptions."""
-RESUMPTION_BY_FANOUT = 0.38
-"""Figure 8a: incremental divided by synchronous."""
-REPLICATION_TIME = 0.69
-"""Figure 7c: synchronous divided by incremental."""
-BASIC_DROPPED = 0.02
-ORDERING = 0.8
-"""Figures 7b and 9b: the incremental protocol."""
-LOWEST_ORDERING_BY_FANOUT = 0.6
-RESUMPTION_WITH_20_NEIGHBOURS = 1.44
-"""Figure 10a: 20 neighbours divided by one, with 1,000 subscriptions in all."""
-RESUMPTION_WITH_20_FULL_NEIGHBOURS = 2.0
-REPLICATION_WITH_20_FULL_NEIGHBOURS = 5.0
-"""Figure 10b: 20 neighbours divided by one, with 500 subscriptions each."""
-LOWEST_ORDERING_BASIC_MS = 0.77
-LOWEST_ORDERING_INCREMENTAL_MS = 0.49
-REORDERING_LAST_PENDING = 1.05
-"""Figure 11: the last message processed time with re-ordering divided by that without."""
-BALANCED_THROUGHPUT = 2.0
+
+VALUES = {
+    "PDRD, Increm / Synch, most subscriptions": 0.53,  # Figure 7a, at 10,000 subscriptions
+    "PDRD, Increm / Synch, 500 pending": 0.38,  # Figure 8a
+    "Replication time, Synch / Increm": 0.69,  # Figure 7c
+    "Fraction dropped, Basic": 0.02,
+    "Ordering degree, Increm": 0.8,  # Figures 7b and 9b
+    "Lowest degree by fan-out, Increm": 0.6,
+    "Lowest degree, Basic-MS": 0.77,
+    "Lowest degree, Increm-MS": 0.49,
+    "PDRD, 20 neighbours / 1": 1.44,  # Figure 10a, with 1,000 subscriptions in all
+    "PDRD, 20 / 1, 500 subscriptions each": 2.0,  # Figure 10b
+    "Replication time, the same": 5.0,  # Figure 10b
+    "LMPT, Synch-MS-RO / Synch-MS": 1.05,  # Figure 11
+    "Throughput, Synch-MS / no replica": 2.0,
+}
+"""The ratios and degrees, by the names under which `experiments.compare` returns their simulated counterparts."""
