@@ -221,5 +221,6 @@ def test_the_modules_behind_an_extras_commands_need_only_that_extra(extra, tmp_p
     environment = environment_of(extra, tmp_path)
     environment["DATABASE_URL"] = "postgresql+psycopg:///bank"  # The benchmark sets these for its banks.
     environment |= {"FEATURE": "no feature", "SERVICE": "ledger", "REPLICA": "eu", "DOMAIN": "bank"}
+    environment |= {"TOPIC_PREFIX": "bank.", "BATCH_LIMIT": "100"}
     environment["KAFKA_SERVERS"] = f"127.0.0.1:{free_port()}"
     subprocess.run([sys.executable, "-c", code], cwd=tmp_path, env=environment, check=True)

@@ -47,6 +47,7 @@ _STOP_POLL_S = 0.1
 _LAST_LINES = 3
 _NOISE = re.compile(
     r"^(WARNING: Using incubator modules|Setting default log level|To adjust logging level|Using Spark's default)"
+    r"|^WARNING: package sun\.security\.action not in java\.base"  # Spark opens a package that Java 25 lacks.
     r"|Streaming TransformWithStateInPandas Python worker"
     r"|^Deleted \d+ files and directories in a total of"  # Delta's VACUUM
     r"|SparkConf: Note that spark\.local\.dir will be overridden"  # The job sets it only with a local master.
