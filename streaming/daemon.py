@@ -5,6 +5,7 @@ Workers are forked from the daemon, so neither the first batch nor a replacement
 
 import gc
 import socket
+import sys
 
 from pyspark import daemon
 
@@ -27,6 +28,8 @@ def worker(sock: socket.socket, authenticated: bool) -> int:
     try:
         return int(_worker(sock, authenticated))
     except BrokenPipeError:
+        # Closing Spark's buffered file repeats the write, and Python would print that failure. The process ends next.
+        sys.unraisablehook = lambda _: None
         return 1
 
 

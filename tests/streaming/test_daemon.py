@@ -20,10 +20,18 @@ def sock() -> Iterator[socket.socket]:
 
 def test_a_worker_that_java_dismisses_ends_quietly(monkeypatch: pytest.MonkeyPatch, sock: socket.socket) -> None:
     def dismissed(*_: object) -> int:
-        raise BrokenPipeError
+        own, java = socket.socketpair()
+        java.close()
+        output = open(own.detach(), "wb")  # noqa: SIM115 (Spark leaves it open too)
+        output.write(b"the final write")
+        output.flush()
+        return 0
 
+    reported = []
+    monkeypatch.setattr(sys, "unraisablehook", reported.append)
     monkeypatch.setattr(daemon, "_worker", dismissed)
     assert daemon.worker(sock, True) == 1
+    assert reported == []
 
 
 def test_other_worker_results_and_errors_propagate(monkeypatch: pytest.MonkeyPatch, sock: socket.socket) -> None:
