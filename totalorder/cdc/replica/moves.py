@@ -3,7 +3,7 @@
 A row that moves to another partition arrives as a delete and an insert, with any writes of triggers between them. The
 source runs no ON DELETE action for it. The records of a real delete differ in one way only: its cascade has removed
 every referring row before the next insert. So a doubtful delete waits until no row refers to it, and the replica stops
-if it cannot wait any longer.
+if it cannot wait any longer. Rows that are referred to only by each other, in a cycle, are deleted together.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -55,10 +55,7 @@ class WaitingDeletes:
 
     Attributes:
         entries: The deletes, in their order.
-        cause: Why the last of them has to wait.
     """
-
-    cause: StillReferred
 
     def __init__(self, dependencies: Dependencies) -> None:
         self._dependencies = dependencies
@@ -74,12 +71,11 @@ class WaitingDeletes:
             return False
         return all(each[2] & MOVED and each[0] == transaction and each[1].table == first.table for each in entries)
 
-    def add(self, entries: Sequence[Entry], cause: StillReferred) -> None:
+    def add(self, entries: Sequence[Entry]) -> None:
         """Takes deletes from one table."""
         dependencies = self._dependencies
         table = entries[0][1].table
         self.entries += entries
-        self.cause = cause
         self._roots.add(dependencies.root[table])
         self._parents.update(dependencies.root[parent] for parent in dependencies.parents[table])
         self._effects.update(dependencies.cascades[table, "delete"])

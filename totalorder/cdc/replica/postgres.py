@@ -3,7 +3,9 @@
 import json
 import logging
 from collections.abc import Collection, Sequence
+from typing import Any
 
+from sqlalchemy import Row
 from sqlalchemy.exc import IntegrityError, ProgrammingError
 
 from totalorder.cdc.replica import catalog
@@ -78,18 +80,14 @@ class PostgresTarget(Target):
         where = self._where(table, matched, 0, one_of)
         return self._run_with(f"DELETE FROM {self._own_rows(table)} AS t USING {_ROWS} WHERE {where}", rows)
 
-    def count(
-        self,
-        table: Table,
-        matched: Columns,
-        rows: Rows,
-        *,
-        condition: str = "1 = 1",
-        one_of: Collection[str] | None = None,
-    ) -> int:
-        where = f"{self._where(table, matched, 0, one_of)} AND {condition}"
-        query = f"SELECT count(*) FROM {self._own_rows(table)} AS t, {_ROWS} WHERE {where}"
-        return int(self.connection.exec_driver_sql(query, (_encode(rows),)).scalar_one())
+    def _matching(self, table: Table, matched: Columns, one_of: Collection[str] | None) -> str:
+        return f"FROM {self._own_rows(table)} AS t, {_ROWS} WHERE {self._where(table, matched, 0, one_of)}"
+
+    def _select(self, query: str, rows: Rows) -> Sequence[Row[Any]]:
+        return self.connection.exec_driver_sql(query, (_encode(rows),)).all()
+
+    def _address(self, table: Table, alias: str) -> str:
+        return f"{alias}.tableoid, {alias}.ctid::text"
 
     def versions(self, tables: Sequence[Table]) -> list[str]:
         return catalog.read_versions(self.connection, list(map(self._bound_name, tables)))

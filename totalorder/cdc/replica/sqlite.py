@@ -5,6 +5,7 @@ from collections.abc import Collection, Sequence
 from itertools import groupby
 from typing import Any
 
+from sqlalchemy import Row
 from sqlalchemy.exc import IntegrityError
 
 from totalorder.cdc.replica.tables import Column, ForeignKey, Table, qualified
@@ -123,18 +124,15 @@ class SqliteTarget(Target):
     def versions(self, tables: Sequence[Table]) -> list[str]:
         return [self._version()] * len(tables)
 
-    def count(
-        self,
-        table: Table,
-        matched: Columns,
-        rows: Rows,
-        *,
-        condition: str = "1 = 1",
-        one_of: Collection[str] | None = None,
-    ) -> int:
-        where = f"{self._where(table, matched, keyless=one_of is not None)} AND {condition}"
-        query = f"SELECT count(*) FROM {self._name(table)} AS t WHERE {where}"
-        return sum(self.connection.exec_driver_sql(query, tuple(row)).scalar_one() for row in rows)
+    def _matching(self, table: Table, matched: Columns, one_of: Collection[str] | None) -> str:
+        return f"FROM {self._name(table)} AS t WHERE {self._where(table, matched, keyless=one_of is not None)}"
+
+    def _select(self, query: str, rows: Rows) -> Sequence[Row[Any]]:
+        return [found for row in rows for found in self.connection.exec_driver_sql(query, tuple(row))]
+
+    def _address(self, table: Table, alias: str) -> str:
+        names = map(self._quote, sorted(table.key)) if table.key else ["_rowid_"]
+        return ", ".join(f"{alias}.{name}" for name in names)
 
     def insert(self, table: Table, columns: Columns, rows: Rows) -> None:
         marks = ", ".join("?" * len(columns))

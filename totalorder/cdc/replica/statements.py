@@ -100,6 +100,12 @@ class TableWriter:
                 if self._target.count(self.table, matched, rows, condition=condition, one_of=None if first.key else ()):
                     raise StillReferred(referrer.table.name)
 
+    def addresses(self, delete: Change, referrer: Referrer | None = None) -> Iterable[Hashable]:
+        """Returns the address of a delete's row, or those of the rows of `referrer` that refer to it."""
+        values = delete.key or self._old_row(delete)
+        matched, rows = self._encoded(list(values), delete.schema, [values])
+        return self._target.addresses(self.table, matched, rows, None if delete.key else (), referrer)
+
     def _old_row(self, change: Change) -> dict[str, Any]:
         return {name: value for name, value in (change.before or {}).items() if name not in self._unwritten}
 

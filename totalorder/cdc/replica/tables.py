@@ -115,6 +115,12 @@ class Referrer(NamedTuple):
     link: ForeignKey
     is_recursive: bool
 
+    @property
+    def hides_rows(self) -> bool:
+        """Whether the ON DELETE action changes a column by which a later delete must find its row."""
+        sought = self.table.identity_key or self.table.key or self.table.columns
+        return self.link.on_delete == "update" and any(own in sought for own, _ in self.link.columns)
+
 
 def qualified(name: str) -> str:
     """Returns a table's name with its schema, which is `public` unless the name has one."""

@@ -4,7 +4,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Collection, Sequence
 from typing import Any, ClassVar
 
-from sqlalchemy import Connection
+from sqlalchemy import Connection, Row
 from sqlalchemy.exc import DBAPIError, IntegrityError
 
 from totalorder.cdc.replica.exactness import INLINE_DIGITS
@@ -68,16 +68,16 @@ class Target(ABC):
         """Deletes rows, and returns how many it found. `one_of` is as for `update`."""
 
     @abstractmethod
-    def count(
-        self,
-        table: Table,
-        matched: Columns,
-        rows: Rows,
-        *,
-        condition: str = "1 = 1",
-        one_of: Collection[str] | None = None,
-    ) -> int:
-        """Counts the matching rows that meet a `condition` from `is_large` or `is_referred_to`."""
+    def _matching(self, table: Table, matched: Columns, one_of: Collection[str] | None) -> str:
+        """Returns the FROM and WHERE clauses that find the matching rows, as `t`."""
+
+    @abstractmethod
+    def _select(self, query: str, rows: Rows) -> Sequence[Row[Any]]:
+        """Runs a query that has the clauses of `_matching`. It may run once for each of `rows`."""
+
+    @abstractmethod
+    def _address(self, table: Table, alias: str) -> str:
+        """Returns the expressions that tell a row from all others of its table, until the next write."""
 
     @abstractmethod
     def versions(self, tables: Sequence[Table]) -> list[str]:
@@ -90,6 +90,31 @@ class Target(ABC):
     @abstractmethod
     def violation(self) -> str | None:
         """Describes a deferred constraint that is violated now, if any. The transaction must then be rolled back."""
+
+    def count(
+        self,
+        table: Table,
+        matched: Columns,
+        rows: Rows,
+        *,
+        condition: str = "1 = 1",
+        one_of: Collection[str] | None = None,
+    ) -> int:
+        """Counts the matching rows that meet a `condition` from `is_large` or `is_referred_to`."""
+        query = f"SELECT count(*) {self._matching(table, matched, one_of)} AND {condition}"
+        return sum(found for (found,) in self._select(query, rows))
+
+    def addresses(
+        self, table: Table, matched: Columns, rows: Rows, one_of: Collection[str] | None, referrer: Referrer | None
+    ) -> Sequence[Row[Any]]:
+        """Returns the addresses of the matching rows, or of the rows of `referrer` that refer to them."""
+        matching = self._matching(table, matched, one_of)
+        if referrer is None:
+            return self._select(f"SELECT {self._address(table, 't')} {matching}", rows)
+        own = ", ".join(f"child.{self._quote(name)}" for name, _ in referrer.link.columns)
+        referred = ", ".join(f"t.{self._quote(name)}" for _, name in referrer.link.columns)
+        children = f"SELECT {self._address(referrer.table, 'child')} FROM {self._own_rows(referrer.table)} AS child"
+        return self._select(f"{children} WHERE ({own}) IN (SELECT {referred} {matching})", rows)
 
     def is_large(self, column: Column) -> str:
         """Returns the condition that the row `t` has a value that PostgreSQL may store out of line.

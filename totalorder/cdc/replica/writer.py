@@ -32,7 +32,7 @@ from totalorder.cdc.replica.merging import (
 )
 from totalorder.cdc.replica.moves import StillReferred, WaitingDeletes, with_moves_flagged
 from totalorder.cdc.replica.statements import REBUILD, TableWriter
-from totalorder.cdc.replica.tables import Dependencies, Table, excluded_columns, with_partitions
+from totalorder.cdc.replica.tables import Dependencies, Referrer, Table, excluded_columns, with_partitions
 from totalorder.cdc.replica.target import Columns, Target, message_of
 from totalorder.errors import Error, StoreUnavailable
 
@@ -242,7 +242,29 @@ class Writer:
         while entries := waiting.take():
             self._write(entries)
             if len(waiting.entries) == len(entries):
-                raise _failure(waiting.entries[-1], waiting.cause)
+                self._write_cycles(waiting.take())
+
+    def _write_cycles(self, entries: Sequence[Entry]) -> None:
+        """Writes deletes that all wait. That is right if only their own rows refer to their rows."""
+        deleted = {address for entry in entries for address in self._addresses(entry)}
+        for entry in entries:
+            for referrer in self._dependencies.harmed_by_move[entry[1].table]:
+                children = self._addresses(entry, referrer)
+                if not deleted.issuperset(children) or (children and referrer.hides_rows):
+                    raise _failure(entry, StillReferred(referrer.table.name))
+        self._write(
+            (transaction, change, flags & ~MOVED | CASCADED, doubtful)
+            for transaction, change, flags, doubtful in entries
+        )
+
+    def _addresses(self, entry: Entry, referrer: Referrer | None = None) -> list[tuple[str, Hashable]]:
+        """Returns the root table and the address of a delete's row, or of each row of `referrer` that refers to it."""
+        change = entry[1]
+        root = self._dependencies.root[referrer.table.name if referrer else change.table]
+        try:
+            return [(root, address) for address in self._writer(change.table).addresses(change, referrer)]
+        except DBAPIError as error:
+            raise _failure(entry, error) from None
 
     def _write_merged(self, step: Merged) -> None:
         """Writes merged changes. If their order matters after all, or one is wrong, it narrows them down by halves."""
@@ -261,7 +283,7 @@ class Writer:
             self._target.run("ROLLBACK TO SAVEPOINT merged")
             self._target.run("RELEASE SAVEPOINT merged")
             if isinstance(error, StillReferred) and self._waiting.can_take_all(step.entries):
-                self._waiting.add(step.entries, error)
+                self._waiting.add(step.entries)
                 return
         except DBAPIError as error:
             raise _failure(next(entry for entry in step.entries if entry[1].table == name), error) from None
@@ -286,8 +308,8 @@ class Writer:
                 is_found = bool(writer.write("insert", [(change, change.after or {})]))
             else:
                 is_found = writer.write_one(change, may_be_cascaded=bool(flags & CASCADED))
-        except StillReferred as error:
-            self._waiting.add([entry], error)
+        except StillReferred:
+            self._waiting.add([entry])
             return
         except (DBAPIError, Mismatch) as error:
             raise _failure(entry, error) from None

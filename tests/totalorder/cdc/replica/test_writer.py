@@ -82,6 +82,46 @@ def test_random_transactions_with_cascades_give_the_states_of_the_source(history
             at += len(batch)
 
 
+CYCLES = """
+CREATE TABLE tree (id int PRIMARY KEY, parent int REFERENCES tree ON DELETE CASCADE);
+CREATE TABLE twins (id int PRIMARY KEY, parent int REFERENCES twins ON DELETE SET NULL);
+CREATE TABLE keyless (id int UNIQUE, parent int REFERENCES keyless (id) ON DELETE SET NULL);
+CREATE TABLE leaves (id int PRIMARY KEY, parent int REFERENCES tree ON DELETE CASCADE);
+"""
+
+
+def test_rows_that_refer_to_each_other_are_deleted_before_an_insert(new_target):
+    with replica_at(new_target(CYCLES)) as replica:
+        replica.run("INSERT INTO tree VALUES (1, 2), (2, 3), (3, 1), (4, 3), (5, NULL)")
+        replica.run("INSERT INTO twins VALUES (1, 2), (2, 1)")
+        replica.commit([*(delete("tree", n) for n in (1, 3, 2, 4)), insert("tree", id=3, parent=5)])
+        replica.commit([delete("twins", 1), delete("twins", 2)])
+        assert replica.rows("tree") == [(3, 5), (5, None)]
+        assert replica.rows("twins") == []
+
+
+def test_a_cycle_without_keys_stops_if_the_first_delete_would_hide_the_second_row(new_target):
+    url = new_target(CYCLES)
+    deletes = [Change("public.keyless", "delete", None, {"id": n, "parent": 3 - n}, None) for n in (1, 2)]
+    with replica_at(url) as replica:
+        replica.run("INSERT INTO keyless VALUES (1, 2), (2, 1)")
+        with pytest.raises(CannotApply, match="Give --no-foreign-keys"):
+            replica.commit(deletes)
+    with replica_at(url, foreign_keys=False) as replica:
+        replica.commit(deletes)
+        assert replica.rows("keyless") == []
+
+
+@pytest.mark.parametrize("child", ["tree", "leaves"])
+def test_a_cycle_is_not_deleted_while_a_kept_row_refers_to_it(new_target, child):
+    with replica_at(new_target(CYCLES)) as replica:
+        replica.run("INSERT INTO tree VALUES (1, 2), (2, 1)")
+        replica.run(f"INSERT INTO {child} VALUES ({3 if child == 'tree' else 1}, 2)")
+        with pytest.raises(CannotApply, match=f"has kept the rows of public.{child} that"):
+            replica.commit([delete("tree", 1), delete("tree", 2), insert("tree", id=2)])
+        assert len(replica.rows("tree") + replica.rows("leaves")) == 3
+
+
 def test_many_transactions_need_few_statements(new_target):
     with replica_at(new_target(SHOP)) as replica:
         replica.commit([insert("customers", id=0, name="", note=""), insert("orders", id=0), delete("orders", 0)])
