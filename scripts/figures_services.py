@@ -9,7 +9,7 @@ from figures_results import ROOT, Comparison, Run, Spread, comparisons, rounded
 
 COMMANDS = {
     "services": "services --quick",
-    "replicas": "replicas --only related --only constraints --only queries --only requests --only rows",
+    "replicas": "replicas --only constraints --only queries --only requests --only rows",
 }
 _SIZES = ("seconds", "events", "batch_size")
 _KEPT = ("part", "title")

@@ -82,13 +82,11 @@ class Request:
     Attributes:
         size: How much to measure.
         out: The directory for plots and data, which is created when first needed.
-        beside: The Python of another installation, for benchmarks that can compare with one.
         flags: The flags that only this benchmark has, as far as they were given.
     """
 
     size: Size
     out: Path
-    beside: Path | None = None
     flags: Mapping[str, Any] = field(default_factory=dict)
 
     def parts(self, known: Sequence[str]) -> Sequence[str]:

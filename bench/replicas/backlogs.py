@@ -29,8 +29,6 @@ class Backlog:
         prefix: The start of both topics' names.
         accounts: The number of accounts.
         events: The number of deposits and transfers together.
-        is_hot: Whether the first account is the source or the target of every transfer.
-        has_transfers: If not, the payments after the first deposits are deposits too.
         has_references: Whether it is for the constrained bank, whose payments have a unique reference.
         has_violations: Whether one transfer in a hundred repeats an earlier reference under a new id.
         old_rows: The payments that the database has at the start.
@@ -39,8 +37,6 @@ class Backlog:
     prefix: str
     accounts: int
     events: int
-    is_hot: bool = False
-    has_transfers: bool = True
     has_references: bool = False
     has_violations: bool = False
     old_rows: int = 0
@@ -65,12 +61,7 @@ class Backlog:
         rng = random.Random(1)
         for number in range(self.accounts, self.events):
             pair = [rng.randrange(self.accounts), rng.randrange(self.accounts)]
-            if self.is_hot:
-                pair[number % 2] = 0
             place = (self.events - number) % _SPECIAL_EVERY
-            if not self.has_transfers:
-                yield {"id": _id_of(number), "target": f"account{pair[1]}", "amount": rng.randint(1, 100)}
-                continue
             yield {
                 "id": _id_of(rng.randrange(number) if place == 0 else number),
                 "source": f"account{pair[0]}",

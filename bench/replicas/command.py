@@ -1,23 +1,21 @@
 """`totalorder bench replicas`: compares a bank on `Service` with other banks (docs/performance/replicas.md)."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from contextlib import ExitStack
 from dataclasses import asdict, replace
-from pathlib import Path
-from typing import Any
 
 from totalorder.bench.harness.deployment import SHORT_JOB, Deployment, deployed
 from totalorder.bench.harness.outcome import Outcome, Request, progress
 from totalorder.bench.harness.topics import create_topics
-from totalorder.bench.replicas import quix, wrk
-from totalorder.bench.replicas.plan import DEFAULT_PARTS, PARTS, PLANS, Contender, Plan, Row
+from totalorder.bench.replicas import wrk
+from totalorder.bench.replicas.plan import DEFAULT_PARTS, PARTS, PLANS, Contender, Plan
 from totalorder.bench.replicas.trials import Trials
 from totalorder.bench.services import bank
 from totalorder.bench.services.command import result_of, table_of
 from totalorder.bench.services.plan import Figures
 from totalorder.bench.services.stores import Stores
 from totalorder.demo.cdc.postgres import find_programs
-from totalorder.errors import Error, SettingsError
+from totalorder.errors import Error
 
 _JOB = ("--trigger-ms", "auto", *SHORT_JOB)
 Found = dict[Contender, list[Figures]]
@@ -28,20 +26,14 @@ def run(request: Request) -> Outcome:
     plan = PLANS[request.size]
     if trials := request.flags.get("trials"):
         plan = replace(plan, trials=trials)
-    parts = _parts(request)
+    parts = request.parts(PARTS) if request.flags.get("only") else DEFAULT_PARTS
     rows = [row for row in plan.rows() if row.part in parts]
-    contenders = list(dict.fromkeys(contender for row in rows for contender in _roles(row).values()))
+    contenders = list(dict.fromkeys(contender for row in rows for contender in (row.this, row.baseline)))
 
     find_programs()
     bank.check_available()
     if any(contender.clients for contender in contenders):
         wrk.check_available()
-    if "quix" in parts:
-        quix.check_available(request.beside)
-
-    if "against" in parts and not Path(request.flags.get("against") or "", "totalorder/bench/replicas").is_dir():
-        remedy = "Install one with `pip install --no-deps --target DIR`, and give --against DIR"
-        raise SettingsError("The part against needs another release, from 0.11.0 on", remedy=remedy)
 
     found: Found = {}
     broken: list[str] = []
@@ -49,21 +41,17 @@ def run(request: Request) -> Outcome:
     with deployed(1, bank.DOMAIN) as deployment, ExitStack() as stack:
         _prepare(deployment, contenders)
         stores = Stores(stack, deployment)
-        # Backlogs come first, because HTTP requests add to the topics of the bank on `run`.
         for group in _groups(contenders):
             with ExitStack() as servers:
-                found |= _measure(Trials(servers, stores, deployment, plan, request), plan, group, broken)
+                found |= _measure(Trials(servers, stores, deployment, plan), plan, group, broken)
 
-    results = [_result(row, found) for row in rows if all(each in found for each in _roles(row).values())]
+    results = [
+        result_of(row, {"this": found[row.this], "baseline": found[row.baseline]})
+        for row in rows
+        if row.this in found and row.baseline in found
+    ]
     tables = [table_of("Replicas", results)] if results else []
     return Outcome(data=asdict(plan) | {"rows": results}, tables=tables, broken=broken)
-
-
-def _parts(request: Request) -> Sequence[str]:
-    if request.flags.get("only"):
-        return request.parts(PARTS)
-    optional = {"quix": request.beside, "against": request.flags.get("against")}
-    return [*DEFAULT_PARTS, *(part for part, given in optional.items() if given)]
 
 
 def _prepare(deployment: Deployment, contenders: Sequence[Contender]) -> None:
@@ -71,7 +59,6 @@ def _prepare(deployment: Deployment, contenders: Sequence[Contender]) -> None:
     backlogs = {contender.backlog.prefix: contender.backlog for contender in contenders}.values()
     topics = [topic for backlog in backlogs for topic in backlog.topics]
     create_topics(deployment.servers, topics)
-    create_topics(deployment.servers, ["bank.parked"], cleanup_policy="compact")
     job = Deployment(deployment.servers, deployment.processes, [*deployment.topics, *topics], 1, deployment.domain)
     job.start_job(*_JOB)
     for backlog in backlogs:
@@ -100,12 +87,3 @@ def _measure(trials: Trials, plan: Plan, contenders: Sequence[Contender], broken
                 found[contender].append(figures)
                 progress(f"  {contender}: " + ", ".join(f"{name} {value:,.1f}" for name, value in figures.items()))
     return found
-
-
-def _roles(row: Row) -> dict[str, Contender]:
-    return {"this": row.this} | ({} if row.baseline is None else {"baseline": row.baseline})
-
-
-def _result(row: Row, found: Found) -> Mapping[str, Any]:
-    result = result_of(row, {role: found[contender] for role, contender in _roles(row).items()})
-    return result | {"holds": result["this"] <= row.must} if row.baseline is None else result

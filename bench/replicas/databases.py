@@ -3,16 +3,15 @@
 from sqlalchemy.dialects import postgresql
 from sqlalchemy.schema import CreateIndex, CreateTable
 
-from totalorder.bench.replicas import constrained_models, features
+from totalorder.bench.replicas import constrained_models
 from totalorder.bench.replicas.backlogs import OLD_AMOUNT, OLD_GROUP, Backlog
-from totalorder.bench.replicas.models import SCHEMA
-from totalorder.bench.replicas.plan import Contender, Plan
-from totalorder.bench.replicas.variants import FUNDS, Feature, Program
+from totalorder.bench.replicas.plan import Contender
+from totalorder.bench.replicas.variants import FUNDS, Program
 from totalorder.bench.services.stores import Stores, database_of
 
 _ACCOUNTS = "INSERT INTO accounts SELECT 'account' || n, {balance} FROM generate_series(0, {accounts} - 1) AS n;"
 _DEPOSITS = """
-INSERT INTO payments SELECT 'payment' || number, 'accepted'{more}
+INSERT INTO payments SELECT 'payment' || number, 'accepted', 'reference' || number, NULL, 'account' || n, {funds}
 FROM generate_series(0, {accounts} - 1) AS n, to_char(n, 'FM00000000') AS number;
 """
 _OLD_PAYMENTS = """
@@ -26,26 +25,20 @@ FROM generate_series(0, {rows} - 1) AS n, to_char(n, 'FM00000000') AS number;
 class Databases:
     """A database with old payments is built once, and copied for each trial."""
 
-    def __init__(self, stores: Stores, plan: Plan) -> None:
+    def __init__(self, stores: Stores) -> None:
         self._stores = stores
-        self._plan = plan
         self._templates: dict[int, str] = {}
 
-    def create(self, contender: Contender, service: str) -> str:
+    def create(self, contender: Contender) -> str:
         """Returns the URL of a new database. A contender creates the tables that it lacks."""
         backlog = contender.backlog
         if not isinstance(backlog, Backlog):
             return self._stores.create_database()
         if backlog.old_rows:
             return self._stores.create_database(template=self._template(backlog.old_rows))
-        if contender.program in (Program.ORM, Program.SQL):
+        if contender.program is Program.ORM:
             return self._stores.create_database(_after_deposits(backlog))
-        if contender.program is Program.CONSUMER and backlog.has_references:
-            return self._stores.create_database(_constrained_schema())
-
-        idle = {Feature.IDLE_TIMERS: features.IDLE_TIMERS, Feature.COMPARISON: features.IDLE_ROWS, None: ""}
-        schema = idle.get(contender.feature, "").format(service=service, rows=self._plan.idle_rows)
-        return self._stores.create_database(schema)
+        return self._stores.create_database(_constrained_schema() if contender.program is Program.CONSUMER else "")
 
     def _template(self, rows: int) -> str:
         if rows not in self._templates:
@@ -58,11 +51,10 @@ class Databases:
 
 
 def _after_deposits(backlog: Backlog) -> str:
-    """The services without Kafka get the effect of their backlog."""
-    more = f", 'reference' || number, NULL, 'account' || n, {FUNDS}" if backlog.has_references else ""
+    """The service without Kafka gets the effect of its backlog."""
     filling = _ACCOUNTS.format(balance=FUNDS, accounts=backlog.accounts)
-    filling += _DEPOSITS.format(more=more, accounts=backlog.accounts)
-    return (_constrained_schema(filling) if backlog.has_references else SCHEMA + filling) + "ANALYZE"
+    filling += _DEPOSITS.format(funds=FUNDS, accounts=backlog.accounts)
+    return _constrained_schema(filling) + "ANALYZE"
 
 
 def _constrained_schema(filling: str = "") -> str:

@@ -1,4 +1,4 @@
-"""The payloads and tables of all contenders. They are those of bench/services/handler_bank.py."""
+"""The payloads of all banks, and the tables of bank.py. They are those of bench/services/handler_bank.py."""
 
 from typing import Annotated
 
@@ -7,11 +7,6 @@ from sqlalchemy import BigInteger, String
 from sqlalchemy.orm import DeclarativeBase, Mapped, MappedAsDataclass, mapped_column
 
 Name = Annotated[str, Field(pattern=r"^[\w-]+$", max_length=64)]
-SCHEMA = """
-CREATE TABLE accounts (name varchar(64) PRIMARY KEY, balance bigint NOT NULL);
-CREATE TABLE payments (id varchar(64) PRIMARY KEY, status varchar(8) NOT NULL);
-"""
-"""The same tables, for the hand-written contenders."""
 
 
 class Deposit(BaseModel):

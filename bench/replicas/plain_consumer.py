@@ -11,11 +11,8 @@ from typing import Any
 import psycopg
 from confluent_kafka import OFFSET_BEGINNING, Consumer, TopicPartition
 
-from totalorder.bench.replicas import constrained_models
-from totalorder.bench.replicas.models import SCHEMA, Deposit, Transfer
+from totalorder.bench.replicas.constrained_models import PARSERS, Deposit, Transfer
 
-PARSERS = {"deposits": Deposit.model_validate_json, "transfers": Transfer.model_validate_json}
-_TRANSFERS = Transfer, constrained_models.Transfer
 _POLL_S, _TIMEOUT_S = 0.05, 60.0
 OFFSETS = "CREATE TABLE offsets (topic text PRIMARY KEY, next_offset bigint NOT NULL)"
 _LOAD_IDS = "SELECT id FROM payments WHERE id = ANY(%b::text[])"
@@ -34,14 +31,12 @@ def main() -> None:
     """Applies both topics to a new database. The settings come from the environment."""
     # A plan that was prepared while the tables were small would scan them.
     connection = psycopg.connect(environ["DATABASE_URL"].replace("+psycopg", ""), prepare_threshold=None)
-    is_constrained = bool(environ["FEATURE"])
-    connection.execute(OFFSETS if is_constrained else SCHEMA + OFFSETS)  # The other schema exists.
+    connection.execute(OFFSETS)
     connection.execute("SET enable_seqscan = off")  # The statistics lag while the tables grow.
     connection.commit()
 
-    apply, parsers = (_apply_constrained, constrained_models.PARSERS) if is_constrained else (_apply, PARSERS)
-    for topic, offset, payments in batches(int(environ["BATCH_LIMIT"]), parsers):
-        apply(connection, payments)
+    for topic, offset, payments in batches(int(environ["BATCH_LIMIT"]), PARSERS):
+        _apply(connection, payments)
         connection.execute(_SAVE_OFFSET, [topic, offset])
         connection.commit()
     connection.close()
@@ -72,23 +67,6 @@ def batches(size: int, parsers: Mapping[str, Callable[[bytes], Any]]) -> Iterato
 
 
 def _apply(connection: psycopg.Connection[Any], payments: Sequence[Deposit]) -> None:
-    names = {payment.target for payment in payments}
-    names.update(payment.source for payment in payments if isinstance(payment, Transfer))
-    known = {row[0] for row in connection.execute(_LOAD_IDS, [[payment.id for payment in payments]])}
-    balances: dict[str, int] = dict(connection.execute(_LOAD_BALANCES, [list(names)]).fetchall())
-
-    statuses: dict[str, str] = {}
-    for payment in payments:
-        if payment.id not in known and payment.id not in statuses:
-            statuses[payment.id] = "accepted" if _book(payment, balances) else "rejected"
-
-    connection.execute(_SAVE_BALANCES, [list(balances), list(balances.values())])
-    with connection.cursor().copy("COPY payments FROM STDIN") as copy:
-        for row in statuses.items():
-            copy.write_row(row)
-
-
-def _apply_constrained(connection: psycopg.Connection[Any], payments: Sequence[Any]) -> None:
     names = {name for payment in payments for name in (payment.target, getattr(payment, "source", payment.target))}
     known = {row[0] for row in connection.execute(_LOAD_IDS, [[payment.id for payment in payments]])}
     taken = {row[0] for row in connection.execute(_LOAD_REFERENCES, [[payment.reference for payment in payments]])}
@@ -110,7 +88,7 @@ def _apply_constrained(connection: psycopg.Connection[Any], payments: Sequence[A
 
 
 def _book(payment: Deposit, balances: dict[str, int]) -> bool:
-    if isinstance(payment, _TRANSFERS):
+    if isinstance(payment, Transfer):
         if balances.get(payment.source, 0) < payment.amount:
             return False
         balances[payment.source] -= payment.amount

@@ -61,13 +61,8 @@ _SERVICES = {
     "trials": _TRIALS,
 }
 _REPLICAS = {
-    "only": _only(
-        "backlog, bulk, hot, related, constraints, queries, requests, http, deploy, latency, digests, timers, outputs, "
-        "compare, memory, rows, quix or against. The parts memory and rows run only if you name them."
-    ),
+    "only": _only("constraints, queries, requests, deploy or rows. The part rows runs only if you name it."),
     "trials": _TRIALS,
-    "beside": _option(Path | None, "--beside PYTHON", "A Python that has Quix Streams, for the part quix."),
-    "against": _option(Path | None, "--against DIR", "Compare with the release that is installed in DIR."),
 }
 
 
@@ -89,7 +84,7 @@ _BENCHMARKS = {
         "Exactly-once throughput, cost and restarts of services, compared with hand-written consumers.", _SERVICES
     ),
     "replicas": _Benchmark(
-        "A bank on Service, compared with handlers, a bulk consumer and plain services without Kafka.", _REPLICAS
+        "Applications on Service, compared with a bulk consumer, an ORM consumer and a plain service.", _REPLICAS
     ),
     "bytes": _Benchmark("Broker storage that stamps use per event.", _OUT),
     "growth": _Benchmark("Cost of an event and of a subscription as topics and subscriptions grow.", _OUT),
@@ -133,9 +128,7 @@ def _command(name: str, options: Mapping[str, Any]) -> Callable[..., None]:
     return run
 
 
-def _measure(
-    name: str, out: Path | None, *, quick: bool, smoke: bool, as_json: bool, beside: Path | None = None, **values: Any
-) -> None:
+def _measure(name: str, out: Path | None, *, quick: bool, smoke: bool, as_json: bool, **values: Any) -> None:
     if quick and smoke:
         raise SettingsError("--quick and --smoke cannot be combined", remedy="Give only one")
     require("bench")
@@ -149,7 +142,7 @@ def _measure(
     size = Size.QUICK if quick else Size.SMOKE if smoke else Size.FULL
     module = import_module(f"totalorder.bench.{name}.command")
     with _ended_by_signals():
-        outcome: Outcome = module.run(Request(size=size, out=out, beside=beside, flags=flags))
+        outcome: Outcome = module.run(Request(size=size, out=out, flags=flags))
     if as_json:
         print(json.dumps(outcome.data), flush=True)
     else:
