@@ -77,14 +77,13 @@ def measure_failover(request: Request, clients: int) -> _Part:
         seconds = [each.seconds for each in repairs if each.fault == fault]
         rows.append((fault, f"{median(children):.0f} of {relays} relays", *_spread(seconds)))
     table = Table(
-        title=f"Seconds until the last client has caught up, in {rounds} trial{'s' * (rounds > 1)}",
-        columns=("fault", "cut off", "median", "worst"),
+        title="Seconds until the last client has caught up",
+        columns=("fault", "cut off", "trials", "median", "worst"),
         rows=rows,
     )
-    return {"resume": [x._asdict() for x in resumes], "relays": relays, "repair": [x._asdict() for x in repairs]}, [
-        table
-    ]
+    data = {"resume": [x._asdict() for x in resumes], "relays": relays, "repair": [x._asdict() for x in repairs]}
+    return data, [table]
 
 
-def _spread(seconds: list[float]) -> tuple[str, str]:
-    return f"{median(seconds):.2f}", f"{max(seconds):.2f}"
+def _spread(seconds: list[float]) -> tuple[str, str, str]:
+    return str(len(seconds)), f"{median(seconds):.2f}", f"{max(seconds):.2f}"

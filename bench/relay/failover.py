@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 
 import aiohttp
 
+from totalorder.bench.harness.outcome import progress
 from totalorder.bench.relay.feed import INTERVAL_S, TOPIC, Schedule, SyntheticFeed
 from totalorder.bench.relay.processes import TIMEOUT_S, Child, until
 from totalorder.bench.relay.servers import HOST, serve_mesh_relay, serve_relay
@@ -167,6 +168,9 @@ async def repair(relays: int, faults: Sequence[tuple[str, signal.Signals]]) -> l
             trees = await _settled_tree(members)
             candidates = [address for address, tree in trees.items() if (tree["parent"] is None) == (role == "root")]
             address = max(candidates, key=lambda address: len(trees[address]["children"]))
+            if not trees[address]["children"]:
+                progress("Skipping a fault, because the tree has no forwarder")
+                continue
             victim = members.pop(address)
             victim.follower.task.cancel()
             others = [member.follower for member in members.values()]
