@@ -9,7 +9,7 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
-from typing import NamedTuple, Protocol
+from typing import Any, NamedTuple
 
 from kafka import KafkaAdminClient, TopicPartition
 from kafka.admin import OffsetSpec, OffsetTimestamp
@@ -33,12 +33,13 @@ from totalorder.kafka.kafka_python.admin import topic_configs
 from totalorder.kafka.kafka_python.connections import failure_of
 from totalorder.kafka.log.partitions import PartitionWriters
 from totalorder.kafka.topic_ids import AssignedConsumer, NamedPartition, TopicIdGuard
-from totalorder.kafka.transport import Partition, Record
+from totalorder.kafka.transport import Partition
 
 SLICE_S = 0.05
 """The fetch interval for events that arrive slowly. One fetch per event would keep the client and broker busy, and
 events must wait for their stamps anyway, which arrive later and are fetched immediately."""
 _LIVELY_S = 1.0
+POLL_RECORDS = 1_000
 PROMPT_S = 0.1
 """How long the broker holds an empty fetch of the prompt (low-latency) topics."""
 PROMPT_BYTES = 1 << 14
@@ -51,6 +52,7 @@ IDENTIFY_S = 2.0
 """How often to check that the topics read by id still exist, while they return no records."""
 _POLICY = "cleanup.policy"
 _RETRY_S = 0.2
+_ANSWER_MS = round(ANSWER_S * 1000)
 UNREADABLE = (CorruptRecordError, UnsupportedCodecError)
 
 
@@ -61,23 +63,10 @@ class TopicDescription(NamedTuple):
     partitions: int
 
 
-class NamedConsumer(AssignedConsumer, Protocol):
-    """A consumer that identifies topics by name."""
-
-    ids: dict[str, str]
-    """Kafka's id of each topic read so far. A topic that is recreated under the same name gets a new id."""
-
-    def position(self, at: NamedPartition) -> int:
-        """Returns the next offset to read, past any trailing gap. Sends no request."""
-        ...
-
-    def positions_to_check(self) -> dict[NamedPartition, int]:
-        """Returns the next fetch offset of each partition that has no buffered records."""
-        ...
-
-
 class KafkaTransport(ABC):
-    """Base class of both Transport implementations. Retries for `outage_timeout_s`, then raises BrokerUnavailable.
+    """Base class of both Transport implementations. A subclass adds `close`, and a `poll` that calls `_polled`.
+
+    Raises BrokerUnavailable after `connect_timeout_s` at start-up, or after an outage of `outage_timeout_s`.
 
     The `first` consumer reads the `prompt` topics, which need low latency. The `others` consumer reads the rest,
     including all topics that are read by id.
@@ -89,33 +78,43 @@ class KafkaTransport(ABC):
     def __init__(
         self,
         bootstrap_servers: str,
-        kafka: Mapping[str, str],
-        outage_timeout_s: float,
+        kafka: Mapping[str, str] | None = None,
         *,
-        admin: KafkaAdminClient,
-        prompt: Collection[str],
-        first: NamedConsumer,
-        others: NamedConsumer,
+        prompt: Collection[str] = (),
+        connect_timeout_s: float = kafka_clients.CONNECT_TIMEOUT_S,
+        outage_timeout_s: float = 60.0,
+        max_poll_records: int = POLL_RECORDS,
     ) -> None:
-        self._servers, self._admin, self._prompt = bootstrap_servers, admin, prompt
+        self._servers, self._prompt = bootstrap_servers, prompt
+        self._kafka: Mapping[str, str] = kafka or {}
+        self._connect_timeout_s = connect_timeout_s
+        self._limit = max_poll_records
+        self._admin, first, others = self._connect()
+
         self._outage = OutageTimer(bootstrap_servers, outage_timeout_s)
         self._write_outage = OutageTimer(bootstrap_servers, outage_timeout_s, TAKES)
         """Times write failures separately: a reachable broker rejects writes if the topic has too few replicas."""
-        self._logins, self._outage_timeout_s = history_of(bootstrap_servers, kafka), outage_timeout_s
+        self._logins, self._outage_timeout_s = history_of(bootstrap_servers, self._kafka), outage_timeout_s
         self._readers = (first, others)
-        self._writers = PartitionWriters(bootstrap_servers, kafka, outage_timeout_s)
+        self._writers = PartitionWriters(bootstrap_servers, self._kafka, outage_timeout_s)
         self._by_id = TopicIdGuard(others, time.monotonic)
         self._identify_at = -math.inf
+        self._closed = False
+
+    def _connect_admin(self) -> KafkaAdminClient:
+        return kafka_clients.admin(
+            self._servers, self._kafka, connect_timeout_s=self._connect_timeout_s, request_timeout_ms=_ANSWER_MS
+        )
 
     # --- implemented by each client -----------------------------------------------------------------------------------
 
     @abstractmethod
-    def _described(self, topics: Collection[str]) -> dict[str, TopicDescription]:
-        """Describes those of the topics that exist."""
+    def _connect(self) -> tuple[KafkaAdminClient, AssignedConsumer, AssignedConsumer]:
+        """Sets up the subclass during `__init__`. Returns the admin client, and the `first` and `others` consumers."""
 
     @abstractmethod
-    def poll(self, timeout_s: float) -> list[Record]:
-        """See Transport, and `_polled`."""
+    def _described(self, topics: Collection[str]) -> dict[str, TopicDescription]:
+        """Describes those of the topics that exist."""
 
     @abstractmethod
     def _check_answers(self) -> None:
@@ -124,10 +123,6 @@ class KafkaTransport(ABC):
     def _failure(self) -> Exception | str | None:
         """Returns the reason why there is no connection, if it is known."""
         return failure_of(self._admin)
-
-    @abstractmethod
-    def close(self) -> None:
-        """See Transport."""
 
     # --- requests -----------------------------------------------------------------------------------------------------
 
@@ -158,11 +153,10 @@ class KafkaTransport(ABC):
 
     def offsets_at(self, partitions: Collection[Partition], time_ms: int) -> dict[Partition, int]:
         """See Transport."""
-        wanted = {TopicPartition(at.topic, at.number): at for at in partitions}
+        wanted = {NamedPartition.of(at): at for at in partitions}
         if not wanted:
             return {}
-        asked = dict.fromkeys(wanted, OffsetTimestamp(time_ms))
-        found = self._with_retries(lambda: self._admin.list_partition_offsets(asked, "read_committed"))
+        found = self._with_retries(lambda: self._list_offsets(wanted, OffsetTimestamp(time_ms)))
         return {wanted[at]: place.offset for at, place in found.items() if place.offset >= 0}
 
     def _offsets(self, partitions: Collection[Partition], *, begin: bool) -> dict[Partition, int]:
@@ -172,16 +166,13 @@ class KafkaTransport(ABC):
 
     def _ends(self, partitions: Collection[NamedPartition], *, begin: bool) -> dict[NamedPartition, int]:
         """Returns the last stable offsets, or the log start offsets."""
-        return {at: end for at, (end, _) in self._ends_with_epochs(partitions, begin=begin).items()}
+        found = self._list_offsets(partitions, OffsetSpec.EARLIEST if begin else OffsetSpec.LATEST)
+        return {at: place.offset for at, place in found.items()}
 
-    def _ends_with_epochs(
-        self, partitions: Collection[NamedPartition], *, begin: bool
-    ) -> dict[NamedPartition, tuple[int, int | None]]:
+    def _list_offsets(self, partitions: Collection[NamedPartition], spec: object) -> dict[NamedPartition, Any]:
         """Uses the admin client, because a consumer's request would queue after a long fetch."""
-        spec = OffsetSpec.EARLIEST if begin else OffsetSpec.LATEST
-        asked = {TopicPartition(*at): spec for at in partitions}
-        found = self._admin.list_partition_offsets(asked, "read_committed")
-        return {NamedPartition(*at): (place.offset, place.leader_epoch) for at, place in found.items()}
+        found = self._admin.list_partition_offsets({TopicPartition(*at): spec for at in partitions}, "read_committed")
+        return {NamedPartition(*at): place for at, place in found.items()}
 
     def _with_retries[T](self, ask: Callable[[], T]) -> T:
         """Sends a request, and retries until the outage timeout while the broker is unreachable."""
@@ -217,7 +208,7 @@ class KafkaTransport(ABC):
 
     # --- reading ------------------------------------------------------------------------------------------------------
 
-    def _reader(self, topic: str) -> NamedConsumer:
+    def _reader(self, topic: str) -> AssignedConsumer:
         """Returns the consumer for a topic that is read by name only."""
         return self._readers[0 if topic in self._prompt else 1]
 

@@ -29,6 +29,9 @@ class NamedPartition(NamedTuple):
 class AssignedConsumer(Protocol):
     """A consumer with manually assigned partitions, identified by topic name."""
 
+    ids: dict[str, str]
+    """Kafka's id of each topic read so far. A topic that is recreated under the same name gets a new id."""
+
     @property
     def next(self) -> Mapping[NamedPartition, int]:
         """For each partition being read, the offset after the last returned record."""
@@ -52,6 +55,14 @@ class AssignedConsumer(Protocol):
 
     def is_paused(self, at: NamedPartition) -> bool:
         """Returns whether the partition is paused."""
+        ...
+
+    def position(self, at: NamedPartition) -> int:
+        """Returns the next offset to read, past any trailing gap. Sends no request."""
+        ...
+
+    def positions_to_check(self) -> dict[NamedPartition, int]:
+        """Returns the next fetch offset of each partition that has no buffered records."""
         ...
 
 

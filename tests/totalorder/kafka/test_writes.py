@@ -30,11 +30,13 @@ class Slow(KafkaTransport):
     """A transport that accepts a record after `takes_s` seconds of a fake clock."""
 
     def __init__(self, clock: Clock, takes_s: float) -> None:
-        reader: Any = None
-        super().__init__("b:1", {}, 60.0, admin=None, prompt=(), first=reader, others=reader)
+        super().__init__("b:1", outage_timeout_s=60.0)
         self.clock, self.takes_s = clock, takes_s
         self.longest_s = 0.0
         self._writers.write = self._write
+
+    def _connect(self) -> tuple[Any, Any, Any]:
+        return None, None, None
 
     def _write(
         self,

@@ -92,7 +92,8 @@ class FarTransport(BuiltinTransport):
         self._metadata = metadata
         super().__init__(*arguments, **limits)
 
-    def _connect_admin(self, connect: Callable[[], Any]) -> Any:
+    def _connect_admin(self) -> Any:
+        connect = super()._connect_admin
         self._lazy = _LazyAdmin(lambda: self._timed(connect))
         return self._lazy
 

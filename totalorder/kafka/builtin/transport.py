@@ -3,7 +3,7 @@
 import math
 import sys
 import time
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Collection, Mapping
 from contextlib import ExitStack, suppress
 from functools import partial
 from typing import Any
@@ -17,6 +17,7 @@ from kafka.errors import (
 from totalorder.errors import BrokerUnavailable, EventsLost
 from totalorder.kafka.base_transport import (
     MANY_BYTES,
+    POLL_RECORDS,
     PROMPT_BYTES,
     PROMPT_S,
     SLICE_S,
@@ -27,17 +28,16 @@ from totalorder.kafka.base_transport import (
 from totalorder.kafka.block import Fetched
 from totalorder.kafka.config import server_list
 from totalorder.kafka.connection.broker import Connector
-from totalorder.kafka.errors import ABSENT_CODES, ANSWER_S, raise_for_code
+from totalorder.kafka.errors import ABSENT_CODES, raise_for_code
 from totalorder.kafka.fetching.buffers import Buffers
 from totalorder.kafka.fetching.closing import close_sessions
 from totalorder.kafka.fetching.fetcher import Fetcher, wait
 from totalorder.kafka.fetching.leaders import Leaders
 from totalorder.kafka.fetching.limits import FetchLimits
-from totalorder.kafka.kafka_python import clients as kafka_clients
 from totalorder.kafka.topic_ids import CERTAIN_S, RECHECK_S
 from totalorder.kafka.transport import Partition, Record
 
-_POLL_RECORDS, _BLOCK_RECORDS = 1_000, 8_000
+_BLOCK_RECORDS = 8_000
 _BLOCKS_BYTES, _RECORDS_BYTES = 8 << 20, 4 << 20
 """The most bytes of events that a poll returns as blocks and as records, unless a single record is larger."""
 _LONGEST_WAIT_S = 0.5
@@ -45,61 +45,32 @@ _LONGEST_WAIT_S = 0.5
 
 
 class BuiltinTransport(KafkaTransport):
-    """Implements Transport with kafka-python.
-
-    Raises BrokerUnavailable after `connect_timeout_s` at start-up, or after an outage of `outage_timeout_s`. During an
-    outage, a call can exceed its timeout by a few seconds.
+    """Implements Transport with kafka-python. During an outage, a call can exceed its timeout by a few seconds.
 
     Records of `prompt` topics are returned as soon as they arrive. Others take up to about 50 ms, or 200 ms with 1,000
     partitions. After an idle second, the first record of a newly assigned partition may take half a second.
     """
 
-    def __init__(
-        self,
-        bootstrap_servers: str,
-        kafka: Mapping[str, str] | None = None,
-        *,
-        prompt: Collection[str] = (),
-        connect_timeout_s: float = kafka_clients.CONNECT_TIMEOUT_S,
-        outage_timeout_s: float = 60.0,
-        max_poll_records: int = _POLL_RECORDS,
-    ) -> None:
-        server_list(bootstrap_servers)  # raises SettingsError
-        connector = Connector(bootstrap_servers, kafka or {})
-        settings = dict(kafka or {})
+    def _connect(self) -> tuple[Any, Buffers, Buffers]:
+        """See KafkaTransport."""
+        server_list(self._servers)  # raises SettingsError
+        connector = Connector(self._servers, self._kafka)
+        settings = self._kafka = dict(self._kafka)
         at_once = FetchLimits.of(settings, wait_ms=round(PROMPT_S * 1000))
         leisurely = FetchLimits.of(
             settings, wait_ms=round(SLICE_S * 1000), min_bytes=MANY_BYTES, **self._pacing(settings)
         )
-        self._leaders = Leaders(bootstrap_servers, settings, at_once)
+        self._leaders = Leaders(self._servers, settings, at_once)
         self._first, self._others = Buffers(lambda _topic: ""), Buffers(lambda topic: self._by_id.id_of(topic))
         self._fetchers = (
             Fetcher(self._first, at_once, self._leaders, connector, lambda _topics: True),
             self._events_fetcher(self._others, leisurely, self._leaders, connector, self._confirm),
         )
-        self._limit = max_poll_records
         self._received_at, self._others_asked, self._check_at = time.monotonic(), -math.inf, -math.inf
         self._is_interrupted = False
         self._reported: set[str] = set()
         """The topics, read by name, whose deletion has been raised."""
-        timeouts: dict[str, Any] = {
-            "connect_timeout_s": connect_timeout_s,
-            "request_timeout_ms": round(ANSWER_S * 1000),
-        }
-        admin = self._connect_admin(lambda: kafka_clients.admin(bootstrap_servers, settings, **timeouts))
-        super().__init__(
-            bootstrap_servers,
-            settings,
-            outage_timeout_s,
-            admin=admin,
-            prompt=prompt,
-            first=self._first,
-            others=self._others,
-        )
-        self._closed = False
-
-    def _connect_admin(self, connect: Callable[[], Any]) -> Any:
-        return connect()
+        return self._connect_admin(), self._first, self._others
 
     def _events_fetcher(self, *arguments: Any) -> Fetcher:
         return Fetcher(*arguments)
@@ -144,12 +115,13 @@ class BuiltinTransport(KafkaTransport):
         Unless that limit is below its default, a block may exceed it. The rest of a fetched block would stay in memory
         anyway, and dividing the block copies it.
         """
-        each = self._limit if self._limit < _POLL_RECORDS else max(self._limit, _BLOCK_RECORDS)
+        each = self._limit if self._limit < POLL_RECORDS else max(self._limit, _BLOCK_RECORDS)
         return self._polled(partial(self._poll, each, sys.maxsize, _BLOCKS_BYTES), timeout_s)
 
     def _poll(self, each: int, total: int, total_bytes: int, timeout_s: float) -> Fetched:
         """Events usually wait for their stamps, so they come after the prompt topics, unless they have waited long."""
-        self._require_open()
+        if self._closed:
+            raise BrokerUnavailable(f"The connections to the Kafka broker at {self._servers} are closed")
         self._check_ids()
         self._fetch(timeout_s)
         self._raise_failed(self._first)
@@ -253,10 +225,6 @@ class BuiltinTransport(KafkaTransport):
         for fetcher in self._fetchers:
             if (error := fetcher.trouble(now)) is not None:
                 raise error
-
-    def _require_open(self) -> None:
-        if self._closed:
-            raise BrokerUnavailable(f"The connections to the Kafka broker at {self._servers} are closed")
 
     def close(self) -> None:
         """See Transport."""

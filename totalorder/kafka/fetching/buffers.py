@@ -102,11 +102,11 @@ class Buffers:
         return self.flows[at].is_paused
 
     def position(self, at: NamedPartition) -> int:
-        """See NamedConsumer."""
+        """See AssignedConsumer."""
         return self.next[at]
 
     def positions_to_check(self) -> dict[NamedPartition, int]:
-        """See NamedConsumer."""
+        """See AssignedConsumer."""
         return {at: flow.fetched for at, flow in self.flows.items() if not flow.blocks}
 
     def is_wanted(self, flow: Flow) -> bool:

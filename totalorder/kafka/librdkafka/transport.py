@@ -11,9 +11,10 @@ import time
 from collections.abc import Collection, Mapping
 from concurrent.futures import Future
 from contextlib import ExitStack
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from confluent_kafka import Consumer, KafkaException
+from kafka.admin import OffsetSpec
 from kafka.errors import (
     InvalidTopicError,
     KafkaError,
@@ -37,7 +38,6 @@ from totalorder.kafka.base_transport import (
     is_lively,
 )
 from totalorder.kafka.errors import ANSWER_S, is_outage
-from totalorder.kafka.kafka_python import clients as kafka_clients
 from totalorder.kafka.librdkafka.config import consumer_settings
 from totalorder.kafka.librdkafka.consumer import Doubts, FailedPartition, LibrdkafkaConsumer
 from totalorder.kafka.librdkafka.corruption import corruption_at
@@ -96,7 +96,7 @@ class _IdRequest(NamedTuple):
 
 
 class LibrdkafkaTransport(KafkaTransport):
-    """Implements Transport with librdkafka. Takes the same arguments as BuiltinTransport.
+    """Implements Transport with librdkafka.
 
     Records of `prompt` topics are returned as soon as they arrive, and others within about 50 ms.
     """
@@ -104,54 +104,31 @@ class LibrdkafkaTransport(KafkaTransport):
     _pacing: Mapping[str, str] = {}
     """Consumer settings with which a subclass spaces its fetches."""
 
-    def __init__(
-        self,
-        bootstrap_servers: str,
-        kafka: Mapping[str, str] | None = None,
-        *,
-        prompt: Collection[str] = (),
-        connect_timeout_s: float = kafka_clients.CONNECT_TIMEOUT_S,
-        outage_timeout_s: float = 60.0,
-        max_poll_records: int = 1_000,
-    ) -> None:
+    def _connect(self) -> tuple[Any, LibrdkafkaConsumer, LibrdkafkaConsumer]:
+        """See KafkaTransport."""
         # This client comes first, because librdkafka reports a failed login or certificate as an unreachable broker.
-        admin = kafka_clients.admin(
-            bootstrap_servers, kafka, connect_timeout_s=connect_timeout_s, request_timeout_ms=round(ANSWER_S * 1000)
-        )
+        admin = self._connect_admin()
         with ExitStack() as made:
             made.callback(admin.close)
-            self._connect(bootstrap_servers, kafka, max_poll_records)
-            self._topics = TopicLookup(bootstrap_servers, kafka or {})
+            self._create_consumers()
+            self._topics = TopicLookup(self._servers, self._kafka)
             made.pop_all()
-        super().__init__(
-            bootstrap_servers,
-            kafka or {},
-            outage_timeout_s,
-            admin=admin,
-            prompt=prompt,
-            first=self._first,
-            others=self._others,
-        )
         self._id_request: _IdRequest | None = None
-        self._kafka = kafka or {}
         self._has_backlog = False
         self._request_at = self._received_at = self._try_again_at = 0.0
-        self._closed = False
+        return admin, self._first, self._others
 
-    def _connect(self, bootstrap_servers: str, kafka: Mapping[str, str] | None, max_poll_records: int) -> None:
-        """Creates the librdkafka consumers."""
-        self._client_errors, self._limit = (
-            ClientErrors(history_of(bootstrap_servers, kafka or {})),
-            min(max_poll_records, _MAX_RECORDS),
-        )
-        given = consumer_settings(bootstrap_servers, kafka or {})
+    def _create_consumers(self) -> None:
+        self._client_errors = ClientErrors(history_of(self._servers, self._kafka))
+        self._limit = min(self._limit, _MAX_RECORDS)
+        given = consumer_settings(self._servers, self._kafka)
         ahead = {"queued.min.messages": str(_AHEAD * self._limit)}
         reading = _DEFAULTS | given | _QUIET | DECIDED | ahead | dict(self._pacing)
         prompt_at_once = {"fetch.wait.max.ms": str(round(PROMPT_S * 1000))} | given
         leisurely = {"fetch.min.bytes": str(MANY_BYTES), "fetch.wait.max.ms": str(round(SLICE_S * 1000))} | given
         noting = {"error_cb": self._client_errors.note}
         self._fetching = [reading | fetching | noting for fetching in (prompt_at_once, leisurely)]
-        self._departures = Departures(bootstrap_servers)
+        self._departures = Departures(self._servers)
         try:
             consumers = [Consumer(settings) for settings in self._fetching]
         except KafkaException as error:
@@ -260,12 +237,12 @@ class LibrdkafkaTransport(KafkaTransport):
         if failed.missed is None:
             return False
         self._check_topics()
-        end, epoch = self._ends_with_epochs([failed.at], begin=False)[failed.at]
-        if not self._ends([failed.at], begin=True)[failed.at] <= failed.missed <= end:
+        end = self._list_offsets([failed.at], OffsetSpec.LATEST)[failed.at]
+        if not self._ends([failed.at], begin=True)[failed.at] <= failed.missed <= end.offset:
             return False
         if failed.leader_epoch is None:
             return failed.missed != failed.first
-        return failed.leader_epoch == epoch  # A leader never truncates its own writes.
+        return bool(failed.leader_epoch == end.leader_epoch)  # A leader never truncates its own writes.
 
     # --- topic ids ----------------------------------------------------------------------------------------------------
 
