@@ -46,8 +46,7 @@ class FarMetadata(MetadataClient):
         """Return the own topics if they may stand in for a request about `names`."""
         if time.monotonic() >= self._starts_until or not self._own.issuperset(names):
             return {}
-        with self._lock:
-            found = self._again(lambda left_s: self._known_leaders(self._own, left_s)).topics
+        found = self._again(lambda left_s: self._known_leaders(self._own, left_s)).topics
         return found if found.keys() >= set(names) else {}
 
     @property

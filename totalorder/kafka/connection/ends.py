@@ -59,8 +59,7 @@ class EndsClient(MetadataClient):
 
     def current_ends(self, selection: Selection) -> dict[Source, int]:
         """Returns the last stable offset of every partition that the topics have during the call."""
-        with self._lock:
-            return self._again(lambda left_s: self._request_ends(selection, left_s))
+        return self._again(lambda left_s: self._request_ends(selection, left_s))
 
     def _request_ends(self, selection: Selection, left_s: float) -> dict[Source, int]:
         names, plan = selection.names if selection.pattern is None else ALL_TOPICS, self._plan

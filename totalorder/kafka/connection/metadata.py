@@ -7,8 +7,6 @@ from contextlib import closing, suppress
 from functools import lru_cache, partial
 from threading import RLock
 
-import numpy as np
-import numpy.typing as npt
 from kafka.errors import RequestTimedOutError, RetriableError, TopicAuthorizationFailedError, for_code
 
 from totalorder.common.backoff import backoff_s
@@ -28,6 +26,7 @@ from totalorder.kafka.connection.protocol import (
     Address,
     Api,
     Cluster,
+    Ints,
     OffsetsRequest,
     ResponseError,
     TopicMetadata,
@@ -37,7 +36,6 @@ from totalorder.kafka.connection.protocol import (
 )
 from totalorder.kafka.kafka_python.connections import SILENT_S
 
-Ints = npt.NDArray[np.int64]
 Asked = Sequence[tuple[str, int]]
 """Distinct (topic, partition) pairs."""
 
@@ -100,8 +98,7 @@ class MetadataClient:
     def topics(self, names: Iterable[str]) -> dict[str, TopicMetadata]:
         """Returns the ids and leaders of the topics that exist. Raises Error if a broker refuses the request."""
         wanted = frozenset(names)
-        with self._lock:
-            return self._again(lambda left_s: _whole(self._request_cluster(wanted, left_s))).topics
+        return self._again(lambda left_s: _whole(self._request_cluster(wanted, left_s))).topics
 
     def cluster(self, names: Iterable[str], *, may_be_denied: Callable[[str], bool] = lambda _: False) -> Cluster:
         """Returns one broker's metadata: the topics, the brokers' addresses and any transient errors.
@@ -136,8 +133,7 @@ class MetadataClient:
                 if None in ids:
                     raise _TransientError(f"a broker does not know topic {name}")
 
-        with self._lock:
-            self._again(ask)
+        self._again(ask)
 
     def reported_ids(self, names: Iterable[str], *, by_all: bool = False) -> dict[str, set[str | None]]:
         """Returns, for each topic, the set of ids that brokers report. None means that a broker does not know it.
@@ -146,8 +142,7 @@ class MetadataClient:
         it serves any of its records, while other brokers may lag. Raises Error if a broker refuses the request.
         """
         wanted = frozenset(names)
-        with self._lock:
-            return self._again(lambda left_s: self._request_ids(wanted, _brokers if by_all else _leaders, left_s))
+        return self._again(lambda left_s: self._request_ids(wanted, _brokers if by_all else _leaders, left_s))
 
     def deleted(self, topic_ids: Mapping[str, str]) -> set[str]:
         """Returns the names of the topics that were deleted or recreated: no broker reports their given id.
@@ -187,21 +182,22 @@ class MetadataClient:
     # --- requests -----------------------------------------------------------------------------------------------------
 
     def _again[T](self, ask: Callable[[float], T]) -> T:
-        """Retries `ask` with backoff, passing it the remaining seconds."""
-        until_s = time.monotonic() + self._timeout_s
-        failures = 0
-        while True:
-            turn = self._turn
-            try:
-                return ask(max(0.001, until_s - time.monotonic()))
-            except (_TransientError, BrokerUnavailable, ResponseError) as error:
-                # The next attempt asks another broker. A failed connection has advanced the turn already.
-                self._refresh_at_s, self._turn = 0.0, self._turn + (self._turn == turn)
-                failures += 1
-                pause_s = backoff_s(failures, _PAUSE_S, 1.0)
-                if time.monotonic() + pause_s > until_s:
-                    raise self._timeout_error(error) from error
-            time.sleep(pause_s)
+        """Takes the lock and retries `ask` with backoff, passing it the remaining seconds."""
+        with self._lock:
+            until_s = time.monotonic() + self._timeout_s
+            failures = 0
+            while True:
+                turn = self._turn
+                try:
+                    return ask(max(0.001, until_s - time.monotonic()))
+                except (_TransientError, BrokerUnavailable, ResponseError) as error:
+                    # The next attempt asks another broker. A failed connection has advanced the turn already.
+                    self._refresh_at_s, self._turn = 0.0, self._turn + (self._turn == turn)
+                    failures += 1
+                    pause_s = backoff_s(failures, _PAUSE_S, 1.0)
+                    if time.monotonic() + pause_s > until_s:
+                        raise self._timeout_error(error) from error
+                time.sleep(pause_s)
 
     def _timeout_error(self, error: Exception) -> Exception:
         if isinstance(error, _TransientError):
@@ -272,12 +268,6 @@ class MetadataClient:
         waits = len(self._failed) > 1 and address not in self._first
         return address in self._failed, address in self._membership.departed, waits
 
-    def _as_transient(self, error: SettingsError) -> Error:
-        """Treats a refused login as transient once a broker has responded: a starting broker refuses valid logins."""
-        if not self._brokers:
-            raise error
-        return BrokerUnavailable(error.what, remedy=error.remedy)
-
     def _request_all(
         self, api: Api, requests: Mapping[Address, Callable[[int], bytes]], timeout_s: float, *, is_brief: bool = False
     ) -> dict[Address, bytes]:
@@ -327,7 +317,10 @@ class MetadataClient:
             try:
                 wire = self._wires[address] = self._connector.open(address, timeout_s, check)
             except SettingsError as error:
-                raise self._as_transient(error) from error
+                if not self._brokers:
+                    raise
+                # A broker has responded before, and one that is starting refuses valid logins.
+                raise BrokerUnavailable(error.what, remedy=error.remedy) from error
         return wire
 
     # --- offsets ------------------------------------------------------------------------------------------------------

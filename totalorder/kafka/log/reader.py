@@ -13,7 +13,8 @@ from totalorder.errors import BrokerUnavailable, Error, EventsLost, SettingsErro
 from totalorder.kafka.auth.history import history_of
 from totalorder.kafka.config import ConnectionSettings
 from totalorder.kafka.connection.broker import Connector
-from totalorder.kafka.connection.metadata import Asked, Ints, MetadataClient, TopicGone
+from totalorder.kafka.connection.metadata import Asked, MetadataClient, TopicGone
+from totalorder.kafka.connection.protocol import Ints
 from totalorder.kafka.fetching.buffers import Buffers, Flow
 from totalorder.kafka.fetching.fetcher import Fetcher, wait
 from totalorder.kafka.fetching.leaders import Leaders
