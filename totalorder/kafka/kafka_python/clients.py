@@ -54,22 +54,17 @@ logging.getLogger("kafka").addHandler(logging.NullHandler())
 # --- creating clients -------------------------------------------------------------------------------------------------
 
 
-def consumer(
-    bootstrap_servers: str,
-    kafka: Mapping[str, str] | None = None,
-    *,
-    connect_timeout_s: float = CONNECT_TIMEOUT_S,
-    **arguments: object,
-) -> KafkaConsumer:
+def consumer(bootstrap_servers: str, kafka: Mapping[str, str] | None = None, **arguments: Any) -> KafkaConsumer:
     """Returns a read_committed consumer with no group, for demos and benchmarks. The caller assigns partitions.
 
     Unlike LogReader, it does not limit the decompressed size of a batch. Its offset lookups raise KeyError if it knows
     the leaders of only some of the partitions.
 
-    `kafka` holds settings by Java name. `arguments` are kafka-python's own and take precedence. Raises SettingsError
-    for unknown or invalid settings, and BrokerUnavailable if no broker responds within `connect_timeout_s`.
+    `kafka` holds settings by Java name. `arguments` are `connect_timeout_s` and kafka-python's own, which take
+    precedence. Raises SettingsError for unknown or invalid settings, and BrokerUnavailable if no broker responds within
+    `connect_timeout_s`.
     """
-    return _make("consumer", bootstrap_servers, kafka, connect_timeout_s, arguments)
+    return _make("consumer", bootstrap_servers, kafka or {}, **arguments)
 
 
 def assign(consumer: KafkaConsumer, partitions: Iterable[tuple[str, int]]) -> list[TopicPartition]:
@@ -79,30 +74,18 @@ def assign(consumer: KafkaConsumer, partitions: Iterable[tuple[str, int]]) -> li
     return assigned
 
 
-def producer(
-    bootstrap_servers: str,
-    kafka: Mapping[str, str] | None = None,
-    *,
-    connect_timeout_s: float = CONNECT_TIMEOUT_S,
-    **arguments: object,
-) -> KafkaProducer:
+def producer(bootstrap_servers: str, kafka: Mapping[str, str] | None = None, **arguments: Any) -> KafkaProducer:
     """Returns an idempotent producer with acks=all that retries each record until it is closed.
 
     Closing takes at most the given timeout, or CLOSE_TIMEOUT_S. Arguments and errors are those of `consumer`.
     """
-    decided = {**arguments, "delivery_timeout_ms": _NEVER_MS}
-    return _make("producer", bootstrap_servers, kafka, connect_timeout_s, decided)
+    decided: dict[str, Any] = {**arguments, "delivery_timeout_ms": _NEVER_MS}
+    return _make("producer", bootstrap_servers, kafka or {}, **decided)
 
 
-def admin(
-    bootstrap_servers: str,
-    kafka: Mapping[str, str] | None = None,
-    *,
-    connect_timeout_s: float = CONNECT_TIMEOUT_S,
-    **arguments: object,
-) -> KafkaAdminClient:
+def admin(bootstrap_servers: str, kafka: Mapping[str, str] | None = None, **arguments: Any) -> KafkaAdminClient:
     """Returns an admin client. Arguments and errors are those of `consumer`."""
-    return _make("admin", bootstrap_servers, kafka, connect_timeout_s, arguments)
+    return _make("admin", bootstrap_servers, kafka or {}, **arguments)
 
 
 class _Producer(KafkaProducer):  # type: ignore[misc]
@@ -184,21 +167,21 @@ _MADE = {"consumer": KafkaConsumer, "producer": _Producer, "admin": _Admin}
 def _make(
     role: Role,
     bootstrap_servers: str,
-    kafka: Mapping[str, str] | None,
-    connect_timeout_s: float,
-    arguments: Mapping[str, object],
+    kafka: Mapping[str, str],
+    connect_timeout_s: float = CONNECT_TIMEOUT_S,
+    **arguments: object,
 ) -> Any:
-    check_settings(kafka or {})
+    check_settings(kafka)
     configuration = {
         "reconnect_backoff_max_ms": _RECONNECT_BACKOFF_MAX_MS,
         "bootstrap_timeout_ms": max(1, round(connect_timeout_s * 1000)),
         **_DEFAULTS[role],
-        **client_settings(kafka or {}, role),
-        **oauth.token_arguments(bootstrap_servers, kafka or {}),
+        **client_settings(kafka, role),
+        **oauth.token_arguments(bootstrap_servers, kafka),
         **arguments,
         "bootstrap_servers": server_list(bootstrap_servers),
     }
-    logins, idle = history_of(bootstrap_servers, kafka or {}), IdlePolicy(bootstrap_servers, kafka or {})
+    logins, idle = history_of(bootstrap_servers, kafka), IdlePolicy(bootstrap_servers, kafka)
     made: list[Any] = []
 
     def remember(**settings: object) -> Any:
