@@ -8,7 +8,7 @@ from kafka.errors import TopicAuthorizationFailedError
 
 from totalorder.errors import BrokerUnavailable, SequencerUnavailable, SettingsError
 from totalorder.kafka.errors import ABSENT_CODES, raise_for_code
-from totalorder.kafka.kafka_python import clients, replication
+from totalorder.kafka.kafka_python import clients, replication, topic_creation
 from totalorder.kafka.kafka_python.admin import topic_configs
 from totalorder.kafka.kafka_python.topic_creation import APPEND_TIME, TIMESTAMP_TYPE, NewTopic, try_create
 from totalorder.sequencer.wire.names import DomainTopics
@@ -129,21 +129,8 @@ def _create(admin: KafkaAdminClient, names: DomainTopics, missing: Sequence[str]
     topics = [NewTopic(name=name, partitions=1, configs=configs, optional=((_SIZE,),)) for name in missing]
     creations = try_create(admin, [replication.durable(topic, replicas, replicas) for topic in topics])
 
-    refused = [creation for creation in creations if creation.is_refused]
-    if not refused:
-        return
-    first = refused[0]
-    commands = " and ".join(f"`{creation.topic.command}`" for creation in refused)
-    if first.is_forbidden:
-        acl = _acl("Create", *(creation.topic.name for creation in refused))
-        raise SettingsError(
-            f"Missing permission: Create on topic {first.topic.name}",
-            remedy=f"Grant it with `{acl}`, or run {commands}",
-        )
-    raise SettingsError(
-        f"The broker refuses to create {first.topic.name}: {first.message.rstrip('.')}",
-        remedy=f"Adapt {commands} to the cluster, and run that",
-    )
+    acl = _acl("Create", *(creation.topic.name for creation in creations if creation.is_refused))
+    topic_creation.raise_if_refused(creations, SettingsError, f"Grant it with `{acl}`")
 
 
 def _acl(operation: str, *topics: str) -> str:

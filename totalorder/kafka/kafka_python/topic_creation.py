@@ -93,15 +93,20 @@ def try_create(admin: KafkaAdminClient, topics: Sequence[NewTopic]) -> list[Crea
 def create(admin: KafkaAdminClient, topics: Iterable[NewTopic]) -> list[Creation]:
     """Like `try_create`, but raises Error if a topic is refused. A topic that already exists is not an error."""
     creations = try_create(admin, list(topics))
+    raise_if_refused(creations)
+    return creations
+
+
+def raise_if_refused(creations: Iterable[Creation], kind: type[Error] = Error, grant: str = "Grant it") -> None:
+    """Raises an error of this kind for the first refused topic. `grant` starts the remedy for a missing permission."""
     if refused := [found for found in creations if found.is_refused]:
         commands = " and ".join(f"`{found.topic.command}`" for found in refused)
         name, reason = refused[0].topic.name, refused[0].message.rstrip(".")
         if refused[0].is_forbidden:
-            raise Error(f"Missing permission: Create on topic {name}", remedy=f"Grant it, or run {commands}")
-        raise Error(
+            raise kind(f"Missing permission: Create on topic {name}", remedy=f"{grant}, or run {commands}")
+        raise kind(
             f"The broker refuses to create {name}: {reason}", remedy=f"Adapt {commands} to the cluster, and run that"
         )
-    return creations
 
 
 def _with_fallbacks(admin: KafkaAdminClient, found: Creation) -> Creation:
