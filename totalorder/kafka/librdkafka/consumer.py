@@ -11,6 +11,7 @@ takes about 0.01 µs, and a call from Python several times as long (docs/adr/002
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import dataclass, field
 from itertools import accumulate, chain, groupby, islice, repeat
 from operator import is_, itemgetter, lt, methodcaller
 from typing import Any, NamedTuple
@@ -45,6 +46,7 @@ _OF: Any = Message
 """Message, untyped, for mapping its methods over many messages. Its type stubs allow each method to return None."""
 
 
+@dataclass(slots=True, eq=False)
 class _Flow:
     """The state of one partition being read.
 
@@ -52,28 +54,23 @@ class _Flow:
     to belong to the expected topic id.
     """
 
-    __slots__ = (
-        *("confirmed", "failure", "fetched", "first", "is_requested", "is_paused", "kept", "kept_bytes"),
-        *("after_record", "leader_epoch", "missed", "topic_id"),
-    )
-
-    def __init__(self, topic_id: str, offset: int) -> None:
-        self.topic_id = topic_id
-        self.first = self.fetched = offset
-        self.confirmed = offset if topic_id else _ALL
-        self.kept: list[Record] = []
-        self.kept_bytes = 0
-        self.is_paused = False
-        self.is_requested = False
-        """Whether the partition is assigned in librdkafka, or is about to be."""
-        self.failure: KafkaError | None = None
-        """The error that follows the buffered records."""
-        self.missed: int | None = None
-        """The missing offset, if that is the error."""
-        self.leader_epoch: int | None = None
-        """The leader epoch of the last fetched record."""
-        self.after_record = -1
-        """The offset after that record."""
+    topic_id: str
+    first: int
+    fetched: int
+    confirmed: int
+    kept: list[Record] = field(default_factory=list)
+    kept_bytes: int = 0
+    is_paused: bool = False
+    is_requested: bool = False
+    """Whether the partition is assigned in librdkafka, or is about to be."""
+    failure: KafkaError | None = None
+    """The error that follows the buffered records."""
+    missed: int | None = None
+    """The missing offset, if that is the error."""
+    leader_epoch: int | None = None
+    """The leader epoch of the last fetched record."""
+    after_record: int = -1
+    """The offset after that record."""
 
     @property
     def next(self) -> int:
@@ -173,7 +170,8 @@ class LibrdkafkaConsumer:
     def read(self, at: NamedPartition, offset: int) -> None:
         """Starts or restarts reading the partition at `offset`, unpaused."""
         self.stop(at)
-        flow = self._flows[at] = _Flow(self._id_of(at.topic), offset)
+        topic_id = self._id_of(at.topic)
+        flow = self._flows[at] = _Flow(topic_id, first=offset, fetched=offset, confirmed=offset if topic_id else _ALL)
         self._doubtful[at] = flow
         self._start(at, flow)
 
