@@ -221,18 +221,14 @@ def receive_all(wires: Iterable[BrokerConnection], until_s: float) -> dict[Broke
     while open_:
         left_s = until_s - time.monotonic()
         for number in wait_ready(open_.values(), left_s):
-            if (outcome := _outcome(open_[number])) is not None:
-                outcomes[open_.pop(number)] = outcome
+            try:
+                if (answer := open_[number].receive()) is not None:
+                    outcomes[open_.pop(number)] = answer
+            except Error as error:
+                outcomes[open_.pop(number)] = error
         if left_s <= 0:
             break
     return outcomes
-
-
-def _outcome(wire: BrokerConnection) -> bytes | Error | None:
-    try:
-        return wire.receive()
-    except Error as error:
-        return error
 
 
 # --- connecting -------------------------------------------------------------------------------------------------------
@@ -246,6 +242,7 @@ class Connector:
         check_settings(kafka)
         self.bootstrap_servers = bootstrap_servers
         self._settings = client_settings(kafka, "admin") | oauth.token_arguments(bootstrap_servers, kafka)
+        self._protocol = str(self._settings.get("security_protocol", "PLAINTEXT"))
         self._logins = history_of(bootstrap_servers, kafka)
         self._idle = IdlePolicy(bootstrap_servers, kafka)
 
@@ -288,10 +285,6 @@ class Connector:
             f"The Kafka broker at {address.host}:{address.port} could not be reached ({str(reason).rstrip('.')})",
             remedy=connections.hint(self._protocol, reason) or "Check that it runs and can be reached.",
         )
-
-    @property
-    def _protocol(self) -> str:
-        return str(self._settings.get("security_protocol", "PLAINTEXT"))
 
 
 async def _connected(net: Any, manager: connections.Connections, address: Address, until_s: float) -> Any:

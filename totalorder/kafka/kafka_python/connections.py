@@ -238,23 +238,20 @@ class Connections(KafkaConnectionManager):  # type: ignore[misc]
 
     async def _build_transport(self, node: Any, timeout_at: float) -> Any:
         """Adds a timeout, because kafka-python 3.0.13 waits forever for a TLS handshake."""
-        timer = self._net.call_at(timeout_at, self._giving_up(self._net._current))
-        try:
-            transport = await super()._build_transport(node, timeout_at=timeout_at)
-        finally:
-            self._net.cancel(timer)
-        transport._sock_recv = _data_first(transport._sock_recv)
-        return transport
-
-    def _giving_up(self, task: Any) -> Callable[[], None]:
-        """Returns a callback that wakes the task with a timeout error if it is still waiting for I/O."""
+        task = self._net._current
 
         def give_up() -> None:
             if task.state is TaskState.WAIT_IO:
                 task.inject_exc(KafkaTimeoutError("the connection attempt timed out"))
                 self._net._add_ready_task(task)
 
-        return give_up
+        timer = self._net.call_at(timeout_at, give_up)
+        try:
+            transport = await super()._build_transport(node, timeout_at=timeout_at)
+        finally:
+            self._net.cancel(timer)
+        transport._sock_recv = _data_first(transport._sock_recv)
+        return transport
 
 
 def _recording(log_in: Callable[..., Awaitable[None]], logins: LoginHistory) -> Callable[..., Awaitable[None]]:
