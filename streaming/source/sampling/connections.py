@@ -3,16 +3,36 @@
 import math
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping
+from concurrent.futures import Future
 from functools import partial
 
+from totalorder.common.backoff import backoff_s
 from totalorder.errors import BrokerUnavailable, Error, SettingsError
 from totalorder.kafka.connection.broker import BrokerConnection, Connector
 from totalorder.kafka.connection.protocol import Address, ResponseError
-from totalorder.streaming.source.sampling.background import BackgroundCall, Backoff
+from totalorder.kafka.fetching.background import Background
 
+CALL_THREAD = "totalorder-look-errand"
 CONNECT_S = 5.0
+FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.05, 1.0
 _ANSWER_S = 10.0
 """A connection is replaced if its broker has not responded for this long."""
+
+
+class Backoff:
+    """Exponential backoff between retries."""
+
+    def __init__(self) -> None:
+        self._tries = 0
+        self.next_s = 0.0
+
+    def tried(self, now_s: float) -> None:
+        self._tries += 1
+        self.next_s = now_s + backoff_s(self._tries, FIRST_PAUSE_S, LONGEST_PAUSE_S)
+
+    def reset(self) -> None:
+        self._tries = 0
+        self.next_s = 0.0
 
 
 class Connections:
@@ -26,7 +46,7 @@ class Connections:
 
     def __init__(self, bootstrap_servers: str, kafka: Mapping[str, str]) -> None:
         self._connector = Connector(bootstrap_servers, kafka)
-        self._opening: dict[Address, BackgroundCall[BrokerConnection]] = {}
+        self._opening: dict[Address, Future[BrokerConnection]] = {}
         self._backoffs: dict[Address, Backoff] = {}
         self._has_connected = False
         self.wires: dict[Address, BrokerConnection] = {}
@@ -41,11 +61,11 @@ class Connections:
             if is_due and address not in self._opening and now_s >= backoff.next_s:
                 backoff.tried(now_s)
                 connect = partial(self._connector.open, address, CONNECT_S)
-                self._opening[address] = BackgroundCall(connect, unwanted=BrokerConnection.close)
+                self._opening[address] = Background(CALL_THREAD, connect).future
 
     def collect(self) -> None:
         """Takes over the connections that have been established."""
-        for address in [address for address, call in self._opening.items() if call.is_done]:
+        for address in [address for address, call in self._opening.items() if call.done()]:
             try:
                 wire = self._opening.pop(address).result()
             except (BrokerUnavailable, SettingsError) as error:
@@ -92,5 +112,10 @@ class Connections:
     def close(self) -> None:
         """Closes all connections, including those that are still being opened."""
         for opening in self._opening.values():
-            opening.abandon()
+            opening.add_done_callback(_close_opened)
         self.keep_only(())
+
+
+def _close_opened(opened: Future[BrokerConnection]) -> None:
+    if opened.exception() is None:
+        opened.result().close()

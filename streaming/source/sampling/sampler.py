@@ -44,9 +44,15 @@ from totalorder.kafka.connection.protocol import (
     read_epochs,
     read_metadata,
 )
+from totalorder.kafka.fetching.background import Background
 from totalorder.sequencer.wire.stamps import Source
-from totalorder.streaming.source.sampling.background import LONGEST_PAUSE_S, BackgroundCall, Backoff
-from totalorder.streaming.source.sampling.connections import CONNECT_S, Connections
+from totalorder.streaming.source.sampling.connections import (
+    CALL_THREAD,
+    CONNECT_S,
+    LONGEST_PAUSE_S,
+    Backoff,
+    Connections,
+)
 from totalorder.streaming.source.sampling.growth import GrowthHold, Probe, listed, probes_by_leader
 from totalorder.streaming.source.sampling.interval import Minute, SampleInterval, SampleStatistics
 from totalorder.streaming.source.sampling.policy import (
@@ -124,7 +130,7 @@ class OffsetSampler:
         """Whether `_cluster` was requested for the current partitions."""
         self._expected: frozenset[str] | None = None
         """See `expect`. It is None if the sampler sends no probes."""
-        self._leader_refresh: BackgroundCall[Cluster] | None = None
+        self._leader_refresh: Background[Cluster] | None = None
         self._refresh_at_s, self._refresh_backoff = math.inf, Backoff()
         self._read_metadata = lru_cache(8)(read_metadata)
         self._incomplete_s = math.inf
@@ -227,7 +233,7 @@ class OffsetSampler:
 
     def _close(self) -> None:
         self._connections.close()
-        BackgroundCall(self._metadata.close)  # Closing blocks until a request in flight has finished.
+        Background(CALL_THREAD, self._metadata.close)  # Closing blocks until a request in flight has finished.
 
     def _step(self) -> None:
         began_s, spent_s = time.monotonic(), time.thread_time()
@@ -485,9 +491,6 @@ class OffsetSampler:
         if watched is not None:
             self._ends.watch(*watched)
             self._routes, self._is_routed = [], False
-            if self._leader_refresh is not None:
-                self._leader_refresh.abandon()
-                self._leader_refresh = None
             self._refresh_backoff.reset()
             self._refresh_leaders()
 
@@ -497,8 +500,10 @@ class OffsetSampler:
                 self._route(self._cluster)
 
     def _refresh_leaders(self) -> None:
+        """Starts a request for the leaders. The result of an earlier one that is still running is ignored."""
         names = sorted({source.topic for source in self._ends.sources})
-        self._leader_refresh = BackgroundCall(lambda: self._metadata.cluster(names, may_be_denied=self._may_be_denied))
+        request = partial(self._metadata.cluster, names, may_be_denied=self._may_be_denied)
+        self._leader_refresh = Background(CALL_THREAD, request)
 
     def _reconnect(self, now_s: float) -> None:
         """Refreshes the leaders and opens missing connections, while a response is missing."""
@@ -519,16 +524,16 @@ class OffsetSampler:
         return addresses
 
     def _collect_calls(self, now_s: float) -> None:
-        if self._leader_refresh is not None and self._leader_refresh.is_done:
+        if self._leader_refresh is not None and self._leader_refresh.future.done():
             refresh, self._leader_refresh = self._leader_refresh, None
             try:
-                cluster = merged(self._cluster, refresh.result())
+                cluster = merged(self._cluster, refresh.future.result())
             except (BrokerUnavailable, ResponseError, SettingsError) as error:
                 self._connections.tolerate(error)
             else:
                 self._refresh_at_s = time.monotonic() + refresh_interval_s(cluster)
                 self._ends.denied = denied_topics(cluster)
-                self._ends.confirm(self._route(cluster), refresh.began_s)
+                self._ends.confirm(self._route(cluster), refresh.started_at)
             self._connections.open_missing(self._addresses(now_s), now_s)
         self._connections.collect()
 
