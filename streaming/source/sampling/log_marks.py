@@ -67,14 +67,14 @@ class LogMarks:
 
         logged = {} if log.key_epochs is None else dict(zip(log.layout.sources, log.key_epochs.tolist(), strict=True))
         ends = dict(zip(log.layout.sources, log.ends.tolist(), strict=True))
-        newer = {at: mark for at, mark in _marks_of(sample).items() if at in ends and mark.epoch > logged.get(at, -1)}
+        newer = {at: mark for at, mark in marks_of(sample).items() if at in ends and mark.epoch > logged.get(at, -1)}
         if not newer:
             self._current = sample.epochs, log.key_offset
         return any(mark.end >= ends[source] for source, mark in newer.items())
 
     def epochs(self, sample: OffsetSample | None, layout: Layout, ends: Ints) -> Ints | None:
         """Returns the epochs for a key record with this layout and these end offsets, or None if none is known."""
-        known = self.marks(layout.incarnation), _marks_of(sample)
+        known = self.marks(layout.incarnation), marks_of(sample)
         epochs = [
             max((marks[source].epoch for marks in known if source in marks and marks[source].end >= end), default=-1)
             for source, end in zip(layout.sources, ends.tolist(), strict=True)
@@ -82,7 +82,8 @@ class LogMarks:
         return np.array(epochs, np.int64) if max(epochs) >= 0 else None
 
 
-def _marks_of(sample: OffsetSample | None) -> dict[Source, Mark]:
+def marks_of(sample: OffsetSample | None) -> dict[Source, Mark]:
+    """Returns a sample's end offsets with their leader epochs."""
     if sample is None or sample.epochs is None:
         return {}
     return dict(zip(sample.sources, map(Mark, sample.ends.tolist(), sample.epochs.tolist()), strict=True))

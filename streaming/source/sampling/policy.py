@@ -182,11 +182,6 @@ class Ends:
         self._boundaries = {source: self._boundaries[source] for source in self._boundaries.keys() & set(self.sources)}
         self._in_trouble = bool(np.isfinite(self._held_until).any())
 
-    @property
-    def epochs(self) -> Ints:
-        """The leader epoch in which each end offset was last confirmed, or -1. The array does not change afterwards."""
-        return self._epochs
-
     def _settle(self, ends: Ints) -> None:
         ends.flags.writeable = False
         self._ends = ends

@@ -55,11 +55,11 @@ from totalorder.streaming.source.sampling.connections import (
 )
 from totalorder.streaming.source.sampling.growth import GrowthHold, Probe, listed, probes_by_leader
 from totalorder.streaming.source.sampling.interval import Minute, SampleInterval, SampleStatistics
+from totalorder.streaming.source.sampling.log_marks import marks_of
 from totalorder.streaming.source.sampling.policy import (
     MOMENT_S,
     Doubt,
     Ends,
-    Ints,
     Mark,
     OffsetSample,
     denied_topics,
@@ -116,7 +116,6 @@ class OffsetSampler:
 
         # The sampler's thread replaces these values, and other threads read them without a lock.
         self._newest: OffsetSample | None = None
-        self._marked: tuple[OffsetSample, Ints] | None = None
         self._failure: Error | None = None
         self._growth = GrowthHold(settings.longest_wait_s)
 
@@ -200,11 +199,7 @@ class OffsetSampler:
 
     def marks(self) -> dict[Source, Mark]:
         """Returns the known end offsets of the latest sample with their leader epochs."""
-        if self._marked is None:
-            return {}
-        look, epochs = self._marked
-        rows = zip(look.sources, look.ends.tolist(), epochs.tolist(), strict=True)
-        return {source: Mark(end, epoch) for source, end, epoch in rows if end >= 0}
+        return {source: mark for source, mark in marks_of(self._newest).items() if mark.end >= 0}
 
     @property
     def failure(self) -> Error | None:
@@ -271,7 +266,7 @@ class OffsetSampler:
 
     def _deliver(self, look: OffsetSample) -> None:
         was_silent = self._newest is not None and bool(self._newest.silent)
-        self._newest, self._marked = look, (look, self._ends.epochs)
+        self._newest = look
         since_s = self._minute.add_sample(look.began_s, look.ended_s, len(look.silent))
         took_s = max(since_s, look.ended_s - look.began_s)
         if look.silent and self._ends.denied and not self._ends.electable(look.silent):
