@@ -15,9 +15,9 @@ from typing import Any
 
 from totalorder.streaming.checkpoint.domain_record import DomainRecord
 
-_RECORD, _LOOKED, _FIGURES, _CHANGED = "domain.json", "first-trigger-over", "looks.json", "topics-changed"
+_RECORD, _FIGURES, _CHANGED = "domain.json", "looks.json", "topics-changed"
 _SEED, _LOGGED_END, _LIMIT = "seed", "logged-end.json", "limit"
-_SAMPLING, _ALL_LIVE, _STOP = "sampler-started", "all-live", "stop"
+_ALL_LIVE = "all-live"
 READ, ROWS, _CORES = "read", "rows", "cores"
 _READ_TIMEOUT_S, _READ_POLL_S = 120.0, 0.002
 
@@ -27,10 +27,21 @@ class SourceMailbox:
 
     The driver writes the domain record whenever it changes. The source reports the end of the first trigger, its offset
     sampling statistics and any topic deletion that it detects.
+
+    These attributes are flags. One side sets a flag by creating its file, and it stays set.
+
+    Attributes:
+        stop_requested: The driver is about to stop the query. The source plans no further batch, so Spark's triggers
+            end at once.
+        first_trigger_over: Spark has polled the source a second time, which means that the first trigger has finished.
+        sampler_started: The source writes the slice log, so the driver need not.
     """
 
     def __init__(self, folder: str) -> None:
         self.folder = Path(folder)
+        self.stop_requested = self.folder / "stop"
+        self.first_trigger_over = self.folder / "first-trigger-over"
+        self.sampler_started = self.folder / "sampler-started"
 
     @classmethod
     def make(cls) -> "SourceMailbox":
@@ -95,15 +106,6 @@ class SourceMailbox:
         """The latest value of `give_awaited`, or True before the first."""
         return not (self.folder / _ALL_LIVE).exists()
 
-    def request_stop(self) -> None:
-        """Makes the source plan no further batch. Spark's triggers then end at once."""
-        (self.folder / _STOP).touch()
-
-    @property
-    def is_stop_requested(self) -> bool:
-        """Whether the driver is about to stop the query."""
-        return (self.folder / _STOP).exists()
-
     def give_cores(self, cores: int) -> None:
         """Passes on the number of the executors' cores, or 0 when the driver no longer runs reads."""
         self._write(_CORES, str(cores))
@@ -144,24 +146,6 @@ class SourceMailbox:
         """Returns the initial states in shard order."""
         found = sorted(self.folder.glob(f"{_SEED}-*"), key=lambda path: int(path.name.partition("-")[2]))
         return [path.read_bytes() for path in found]
-
-    def report_first_trigger_over(self) -> None:
-        """Reports the end of the first trigger. The source calls this once."""
-        (self.folder / _LOOKED).touch()
-
-    @property
-    def is_first_trigger_over(self) -> bool:
-        """Whether Spark has polled the source a second time, which means that the first trigger has finished."""
-        return (self.folder / _LOOKED).exists()
-
-    def report_sampler_started(self) -> None:
-        """Reports that the source writes the slice log, so that the driver need not."""
-        (self.folder / _SAMPLING).touch()
-
-    @property
-    def has_sampler_started(self) -> bool:
-        """Whether the source has started its sampler."""
-        return (self.folder / _SAMPLING).exists()
 
     def report_topics_changed(self) -> None:
         """Makes the driver check the topics now instead of at its next poll. The source calls this."""

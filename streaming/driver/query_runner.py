@@ -164,7 +164,7 @@ class QueryRunner:
     def is_sampling(self) -> bool:
         """Returns whether the query's source samples offsets and is not about to stop. Any thread may call this."""
         mailbox = self._mailbox
-        return mailbox is not None and mailbox.has_sampler_started and not self._stopping.is_set()
+        return mailbox is not None and mailbox.sampler_started.exists() and not self._stopping.is_set()
 
     def update_record(self, record: DomainRecord) -> None:
         """Passes a saved record to the source, if there is one."""
@@ -197,7 +197,7 @@ class QueryRunner:
             return
         if self._mailbox is not None:
             with contextlib.suppress(OSError):  # The disk may be full.
-                self._mailbox.request_stop()
+                self._mailbox.stop_requested.touch()
 
         deadline = time.monotonic() + _BATCH_GRACE_S
         while query.isActive and query.status["isTriggerActive"] and time.monotonic() < deadline:
@@ -223,4 +223,4 @@ class QueryRunner:
     def _is_first_trigger_over(self, query: StreamingQuery) -> bool:
         """Returns whether the first trigger has finished, with or without a batch."""
         assert self._mailbox is not None
-        return query.lastProgress is not None or self._mailbox.is_first_trigger_over
+        return query.lastProgress is not None or self._mailbox.first_trigger_over.exists()

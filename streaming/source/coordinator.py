@@ -434,7 +434,7 @@ class SourceCoordinator:
         )
         had = laid_out(begin.ends, shape, np.full(len(self._first), -1))  # No end offset can be lower.
         self._feed.watch(layout, self._begins(begin), had.tolist(), (begin.times or (0,))[-1], self._record.damaged)
-        self._mailbox.report_sampler_started()
+        self._mailbox.sampler_started.touch()
         self._grows_s = time.monotonic() + self._settings.topic_poll_s
 
     def _begins(self, begin: BatchEnd) -> Ints:
@@ -562,7 +562,7 @@ class SourceCoordinator:
     def report_first_trigger_over(self) -> None:
         """Reports the end of the first trigger to the driver, once."""
         if not self._reported_first_trigger:
-            self._mailbox.report_first_trigger_over()
+            self._mailbox.first_trigger_over.touch()
             self._reported_first_trigger = True
 
     def figures(self) -> dict[str, Any]:

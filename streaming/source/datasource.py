@@ -111,7 +111,7 @@ class CutReader(_SimpleStreamReaderWrapper):
                 coordinator.report_first_trigger_over()
             begin = self._decoded(start)
             mailbox = SourceMailbox(self._settings.folder)
-            if mailbox.is_stop_requested or (is_first and coordinator.is_beginning(begin)):
+            if mailbox.stop_requested.exists() or (is_first and coordinator.is_beginning(begin)):
                 return start
             limit = mailbox.limit(self._settings.max_events)
             end = coordinator.end_after(begin, limit, wait_s)

@@ -17,9 +17,9 @@ def test_the_mailbox_passes_state_between_driver_and_source() -> None:
         driver.give_record(record.admitting({"a": "id-a"}))
         assert source.version() != before
         assert source.record().event_topics == {"a"}
-        assert not driver.is_first_trigger_over
-        source.report_first_trigger_over()
-        assert driver.is_first_trigger_over
+        assert not driver.first_trigger_over.exists()
+        source.first_trigger_over.touch()
+        assert driver.first_trigger_over.exists()
         assert source.limit(5) == 5
         driver.give_limit(7)
         assert source.limit(5) == 7

@@ -334,5 +334,5 @@ def test_no_batch_is_planned_after_a_stop_request(drive, source, new_topic, prod
     running = source(driver)
     end = running.next(running.reader.initialOffset())
 
-    driver.handover.request_stop()
+    driver.handover.stop_requested.touch()
     assert running.reader.latestOffset() == end
