@@ -5,7 +5,7 @@ The stored format calls an offset sample a "look". A "place" is a partition's in
 
 import base64
 import struct
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property, partial
 from itertools import accumulate, chain, pairwise, starmap
@@ -46,36 +46,21 @@ _PACKED_HEAD = struct.Struct("<IIBBB")
 _MAX_PACKED_BYTES = _PACKED_HEAD.size + 8 * (MAX_SAMPLES + 2 * MAX_CUT_ADVANCES)
 
 
-class Advance(NamedTuple):
-    """The number of offsets by which a partition advanced between two consecutive samples.
-
-    `place` is the partition's index in `BatchEnd.places`, which is sorted by (topic number, partition).
-    """
-
-    place: int
-    offsets: int
-
-
 class SampleColumns:
     """Offset samples in read-only columns, oldest first.
 
+    An advance is the number of offsets by which a partition advanced between two consecutive samples. Its place is the
+    partition's index in `BatchEnd.places`, which is sorted by (topic number, partition).
+
     Sample k has `sizes[k]` advances. `places` and `counts` hold the advances of all samples in sequence, with places
-    ascending within a sample. Iterating yields the advances of each sample.
+    ascending within a sample.
     """
 
     def __init__(self, *, sizes: npt.ArrayLike = (), places: npt.ArrayLike = (), counts: npt.ArrayLike = ()) -> None:
         self.sizes, self.places, self.counts = self._columns = _ints(sizes), _ints(places), _ints(counts)
 
-    @classmethod
-    def of(cls, looks: Iterable[Iterable[tuple[int, int]]]) -> Self:
-        """Builds the columns from the (place, count) pairs of each sample."""
-        return cls.of_listed([list(chain.from_iterable(look)) for look in looks])
-
     def __len__(self) -> int:
         return len(self.sizes)
-
-    def __iter__(self) -> Iterator[tuple[Advance, ...]]:
-        return (tuple(map(Advance, look[::2], look[1::2])) for look in self.listed())
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, SampleColumns) and all(map(np.array_equal, self._columns, other._columns))

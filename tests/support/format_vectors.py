@@ -692,7 +692,7 @@ def ends_vectors() -> list[Vector]:
     found = {
         "where a domain begins": BatchEnd(cut=0, order=0, ends={0: (0,), 2: (7,)}),
         "three slices": BatchEnd(
-            cut=2, order=1, ends={0: (4,), 1: (3, 0), 2: (9,)}, looks=SampleColumns.of([[(0, 2)], [(1, 1), (3, 2)]])
+            cut=2, order=1, ends={0: (4,), 1: (3, 0), 2: (9,)}, looks=SampleColumns.of_listed([[0, 2], [1, 1, 3, 2]])
         ),
     }
     found["version 2"] = replace(

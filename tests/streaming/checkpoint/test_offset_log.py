@@ -3,6 +3,8 @@
 import base64
 import json
 import random
+from collections.abc import Iterable
+from itertools import batched, chain
 from typing import Any
 
 import pytest
@@ -16,7 +18,6 @@ from totalorder.streaming.checkpoint.offset_log import (
     MAX_LISTED,
     MAX_OFFSET,
     MAX_SAMPLES,
-    Advance,
     BatchEnd,
     SampleColumns,
     Span,
@@ -24,6 +25,15 @@ from totalorder.streaming.checkpoint.offset_log import (
 )
 
 Ends = dict[int, tuple[int, ...]]
+
+
+def columns_of(looks: Iterable[Iterable[tuple[int, int]]]) -> SampleColumns:
+    """Builds the columns from the (place, count) pairs of each sample."""
+    return SampleColumns.of_listed([list(chain.from_iterable(look)) for look in looks])
+
+
+def pairs_of(looks: SampleColumns) -> list[list[tuple[int, ...]]]:
+    return [list(batched(look, 2, strict=True)) for look in looks.listed()]
 
 
 @st.composite
@@ -55,7 +65,7 @@ def batches(draw: st.DrawFn) -> tuple[BatchEnd, BatchEnd, dict[tuple[int, int], 
         ends[number] = tuple(row)
     cut = rng.randint(0, 2**40)
     begin = BatchEnd(cut=cut, order=-1, ends=begins)
-    packed = SampleColumns.of(sorted(look.items()) for look in looks if look)
+    packed = columns_of(sorted(look.items()) for look in looks if look)
     return begin, BatchEnd(cut=cut + 1, order=rng.randint(-1, 3), ends=ends, looks=packed), starts
 
 
@@ -67,8 +77,8 @@ def naive_spans(begin: BatchEnd, end: BatchEnd, starts: dict[tuple[int, int], in
         at = known[partition] if partition < len(known) else starts.get((number, partition), 0)
         until = end.ends[number][partition]
         sight = [at]
-        for look in end.looks:
-            sight.append(sight[-1] + sum(advance.offsets for advance in look if advance.place == place))
+        for look in pairs_of(end.looks):
+            sight.append(sight[-1] + sum(count for index, count in look if index == place))
         slice_of = [
             next((k for k, seen in enumerate(sight[1:]) if offset < seen), len(end.looks))
             for offset in range(at, until)
@@ -93,8 +103,8 @@ def test_slices_match_the_reference(
 
 
 def test_offset_samples_are_encoded_as_place_and_count_pairs() -> None:
-    end = BatchEnd(cut=3, order=-1, ends={0: (5,), 4: (9, 2)}, looks=SampleColumns.of([[(0, 1), (2, 1)], [(1, 4)]]))
-    assert list(end.looks) == [(Advance(0, 1), Advance(2, 1)), (Advance(1, 4),)]
+    end = BatchEnd(cut=3, order=-1, ends={0: (5,), 4: (9, 2)}, looks=columns_of([[(0, 1), (2, 1)], [(1, 4)]]))
+    assert pairs_of(end.looks) == [[(0, 1), (2, 1)], [(1, 4)]]
     assert end.places == [(0, 0), (4, 0), (4, 1)]
     assert json.dumps(end.encode()) == (
         '{"version": 1, "cut": 3, "order": -1, "ends": {"0": [5], "4": [9, 2]}, "looks": [[0, 1, 2, 1], [1, 4]]}'
@@ -109,7 +119,7 @@ def test_the_order_in_which_a_log_has_the_topics_does_not_matter() -> None:
 
 def test_many_samples_of_few_partitions_keep_their_order() -> None:
     looks = [[(k % 3, 1)] for k in range(300)]
-    end = BatchEnd(cut=1, order=-1, ends={0: (300,) * 3}, looks=SampleColumns.of(looks))
+    end = BatchEnd(cut=1, order=-1, ends={0: (300,) * 3}, looks=columns_of(looks))
     begin = BatchEnd(cut=0, order=-1, ends={0: (0,) * 3})
     assert slices_of(begin, end, {}) == naive_spans(begin, end, {})
 
@@ -121,10 +131,10 @@ def test_only_a_large_entry_is_packed(advances: int, version: int) -> None:
         [(at, rng.choice([1, 300, 2**33])) for at in sorted(rng.sample(range(70_000), size))]
         for size in (7, advances - 7)
     ]
-    end = BatchEnd(cut=1, ends={0: (2**40,) * 70_000}, looks=SampleColumns.of(looks), times=(5, 6, 9))
+    end = BatchEnd(cut=1, ends={0: (2**40,) * 70_000}, looks=columns_of(looks), times=(5, 6, 9))
     content = json.loads(json.dumps(end.encode()))
     assert (content["version"], isinstance(content["looks"], str)) == (version, version == 3)
-    assert list(map(list, BatchEnd.decode(content, "it").looks)) == looks
+    assert pairs_of(BatchEnd.decode(content, "it").looks) == looks
 
 
 def packed(raw: bytes) -> str:
@@ -244,7 +254,7 @@ def test_an_impossible_end_cannot_be_made() -> None:
         (BatchEnd(cut=8, order=-1, ends={0: (5,)}), "lost partitions"),
         (BatchEnd(cut=8, order=-1, ends={0: (5, 4)}), "partition 1 of topic number 0 at 4"),
         (
-            BatchEnd(cut=8, order=-1, ends={0: (6, 5)}, looks=SampleColumns.of([[(0, 2)]])),
+            BatchEnd(cut=8, order=-1, ends={0: (6, 5)}, looks=columns_of([[(0, 2)]])),
             "partition 0 of topic number 0 at 6",
         ),
         (BatchEnd(cut=8, order=-1, ends={0: (5, 5), 1: (2,)}), "partition 0 of topic number 1 at 2"),
