@@ -8,14 +8,6 @@ from typing import Any, Protocol
 
 import pandas as pd
 from pyspark import TaskContext
-from pyspark.sql.types import (
-    ArrayType,
-    BinaryType,
-    IntegerType,
-    StringType,
-    StructField,
-    StructType,
-)
 
 from totalorder.common.defects import defect_in
 from totalorder.errors import Error, StateError
@@ -52,17 +44,15 @@ MAX_NAMED_UNROUTABLE = 20
 _DIGEST_BYTES = 16
 remembered: dict[tuple[str, int], tuple[bytes, Cold]] = {}
 """This worker's cache of the last cold state it read, with its digest, by checkpoint identity and shard."""
-_HEADER = StructType([StructField("key", StringType()), StructField("value", BinaryType())])
-OUTPUT = StructType(
-    [
-        StructField("topic", StringType()),
-        StructField("partition", IntegerType()),
-        StructField("key", BinaryType()),
-        StructField("value", BinaryType()),
-        StructField("headers", ArrayType(_HEADER)),
-        StructField(FIGURES, StringType()),
-    ]
-)
+_KAFKA_COLUMNS = {
+    "topic": "string",
+    "partition": "int",
+    "key": "binary",
+    "value": "binary",
+    "headers": "array<struct<key: string, value: binary>>",
+}
+OUTPUT_COLUMNS = _KAFKA_COLUMNS | {FIGURES: "string"}
+OUTPUT = ", ".join(f"`{name}` {kind}" for name, kind in OUTPUT_COLUMNS.items())
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -245,7 +235,7 @@ def _missing(name: str) -> StateError:
 
 
 def _nothing() -> pd.DataFrame:
-    return pd.DataFrame(columns=OUTPUT.names)
+    return pd.DataFrame(columns=list(OUTPUT_COLUMNS))
 
 
 def received(
@@ -272,7 +262,7 @@ def to_records(effects: Effects, topics: DomainTopics, snapshot_state: State | N
         _record(topics.state, 0, record)
         for record in (encode_parts(snapshot_state) if snapshot_state is not None else ())
     ]
-    return pd.DataFrame(records, columns=["topic", "partition", "key", "value", "headers"])
+    return pd.DataFrame(records, columns=list(_KAFKA_COLUMNS))
 
 
 _Record = tuple[str, int, bytes | None, bytes, list[dict[str, Any]]]

@@ -22,7 +22,7 @@ from totalorder.sequencer.state import State, decode_cold, decode_hot, encode_co
 from totalorder.sequencer.wire.control import Answer, Claim, Subscribe, decode_answer, encode_claim, encode_request
 from totalorder.sequencer.wire.stamps_codec import StampsAssembler
 from totalorder.streaming.query.operators import ShardProcessor
-from totalorder.streaming.query.processor import OUTPUT, ShardPlan, remembered
+from totalorder.streaming.query.processor import OUTPUT_COLUMNS, ShardPlan, remembered
 from totalorder.streaming.source.batches import CHUNK, TIME_MS
 from totalorder.streaming.source.rows import InitialState, encode_seed
 from totalorder.streaming.source.settings import SourceSettings
@@ -98,7 +98,7 @@ def frame(rows: Sequence[Row], time_ms: int = 1000) -> pd.DataFrame:
 
 def run(made: ShardProcessor, frames: list[pd.DataFrame], key: int = 10) -> pd.DataFrame:
     (output,) = made.handleInputRows((np.int32(key),), iter(frames), None)
-    assert list(output.columns) == OUTPUT.names
+    assert list(output.columns) == list(OUTPUT_COLUMNS)
     return output
 
 
