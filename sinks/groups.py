@@ -6,6 +6,8 @@ from dataclasses import dataclass, field
 from totalorder.errors import Contradiction
 from totalorder.sequencer.groups import change
 
+CHANGE = ("g", "subscriber", "kind", "topics", "min_subscriptions")
+"""The columns of `subscriptions` that determine the sequencing groups."""
 Interval = tuple[str, str, int]
 """The key of an interval: the topic, the member, and the position at which the member joined."""
 

@@ -1,12 +1,14 @@
 """The queries that find where the lineage job resumes. Each runs unchanged on Spark and on DuckDB."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
 from typing import Any
 
 import pyarrow as pa
 
+from totalorder.kafka.topic_ids import NamedPartition
+from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sinks.decode import ChainEnd
-from totalorder.sinks.writer import Marks
 
 Query = Callable[[str], pa.Table | None]
 """Runs SQL that has its tables' names in braces. It may return None if the first of those tables is empty."""
@@ -32,6 +34,37 @@ _LAST_BATCHES = "SELECT max(batch) AS batch, max(partitions) AS partitions FROM 
 _ORPHANS = """
     SELECT e.g FROM {events} e ANTI JOIN {batches} b ON e.stamps_partition = b.stamps_partition AND e.batch = b.batch
     WHERE e.batch > %d"""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Marks:
+    """The point that the tables have reached in each topic."""
+
+    chains: Mapping[int, ChainEnd]
+    """The last batch of each stamps partition in `batches`."""
+    first_partitions: int
+    """The number of stamps partitions when the tables were started, or 0 if they have no batch."""
+    deliveries: Mapping[tuple[str, str], int]
+    """The highest delivery index of each (subscriber, nonce)."""
+    answered_g: int
+    """The position of the last response, or 0."""
+    grants_offset: int
+    """The offset at which to resume the grants topic, or 0."""
+    receipts_offsets: Mapping[int, int]
+    """The offset at which to resume each receipts partition."""
+    newest_cut: int
+    """The highest cut number in `cuts`, or 0."""
+    cuts_offset: int
+    """The offset at which to resume the cuts topic, or 0. It is a key cut, so some cuts are read again."""
+    cuts_end: int
+    """The offset after the last record that has a row in `cuts`, or 0."""
+
+    def ends(self, own: DomainTopics) -> dict[NamedPartition, int]:
+        """Returns the offset after the last record that has a row, for each partition that has one."""
+        ends = {NamedPartition(own.stamps, partition): end.next_offset for partition, end in self.chains.items()}
+        ends |= {NamedPartition(own.cuts, 0): self.cuts_end, NamedPartition(own.grants, 0): self.grants_offset}
+        ends |= {NamedPartition(own.receipts, partition): end for partition, end in self.receipts_offsets.items()}
+        return {at: end for at, end in ends.items() if end}
 
 
 def marks(query: Query) -> Marks:

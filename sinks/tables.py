@@ -30,11 +30,10 @@ from totalorder.jobs.storage.files import HadoopStore
 from totalorder.sinks import chunking, delta_api, local_reader, resume
 from totalorder.sinks.decode import SCHEMAS
 from totalorder.sinks.delta_api import DELTA_ERRORS, LOG, in_sql
-from totalorder.sinks.groups import Interval
+from totalorder.sinks.groups import CHANGE, Interval
 from totalorder.sinks.local_reader import TableState
 from totalorder.sinks.schema import DOMAIN_PROPERTY, RETENTION, TABLES, VERSION, VERSION_PROPERTY, Table, check_version
 from totalorder.sinks.session import INTERPRETED, to_frame
-from totalorder.sinks.writer import CHANGE, Marks
 
 APP_ID = "totalorder-lineage"
 _ROWS_PER_FILE = 100_000
@@ -221,7 +220,7 @@ class LineageTables:
         """Returns the current contents of a table."""
         return self._spark.read.format("delta").load(self.path(name))
 
-    def marks(self) -> Marks:
+    def marks(self) -> resume.Marks:
         """Returns the point that the tables have reached in each topic."""
         return resume.marks(self._query)
 

@@ -4,102 +4,36 @@ The writer resumes from the contents of the tables. A batch is added to `batches
 so every listed batch is complete. Events left by a crash between the two are compared instead of written again.
 """
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from itertools import chain
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any
 
 import pyarrow as pa
 import pyarrow.compute as pc
 import structlog
 
 from totalorder.errors import EventsLost, WireError
-from totalorder.kafka.topic_ids import NamedPartition
 from totalorder.sequencer.wire.control import Answer, decode_answer
-from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.receipts import Receipts
 from totalorder.sinks import chunking, decode
 from totalorder.sinks.bulk import plan
 from totalorder.sinks.bulk.plan import BatchPlan, ReceiptsPlan
-from totalorder.sinks.decode import ChainEnd, CutsReader, LoggedBatch, LoggedCut, LogRecord, StampsReader
+from totalorder.sinks.decode import CutsReader, LoggedBatch, LoggedCut, LogRecord, StampsReader
 from totalorder.sinks.dedup import unseen, unseen_and_contrary
-from totalorder.sinks.groups import Interval, SequencingGroups
+from totalorder.sinks.groups import CHANGE, Interval, SequencingGroups
+
+if TYPE_CHECKING:  # The writer itself does without Spark.
+    from totalorder.sinks.bulk.executors import Executors
+    from totalorder.sinks.tables import LineageTables
 
 _INTERVAL_BYTES = 100
 """The approximate memory of an interval of `sequencing_groups`, excluding names."""
-CHANGE = ("g", "subscriber", "kind", "topics", "min_subscriptions")
-"""The columns of `subscriptions` that determine the sequencing groups."""
 Turn = tuple[Interval, int | None]
 """An interval with its end position, or with None when it starts."""
 
 ReadEvents = Callable[[pa.Table], Iterable[pa.Table]]
 """Fills in the columns that come from the event records, and returns the rows in chunks that fit in memory."""
-
-
-@dataclass(frozen=True, kw_only=True)
-class Marks:
-    """The point that the tables have reached in each topic."""
-
-    chains: Mapping[int, ChainEnd]
-    """The last batch of each stamps partition in `batches`."""
-    first_partitions: int
-    """The number of stamps partitions when the tables were started, or 0 if they have no batch."""
-    deliveries: Mapping[tuple[str, str], int]
-    """The highest delivery index of each (subscriber, nonce)."""
-    answered_g: int
-    """The position of the last response, or 0."""
-    grants_offset: int
-    """The offset at which to resume the grants topic, or 0."""
-    receipts_offsets: Mapping[int, int]
-    """The offset at which to resume each receipts partition."""
-    newest_cut: int
-    """The highest cut number in `cuts`, or 0."""
-    cuts_offset: int
-    """The offset at which to resume the cuts topic, or 0. It is a key cut, so some cuts are read again."""
-    cuts_end: int
-    """The offset after the last record that has a row in `cuts`, or 0."""
-
-    def ends(self, own: DomainTopics) -> dict[NamedPartition, int]:
-        """Returns the offset after the last record that has a row, for each partition that has one."""
-        ends = {NamedPartition(own.stamps, partition): end.next_offset for partition, end in self.chains.items()}
-        ends |= {NamedPartition(own.cuts, 0): self.cuts_end, NamedPartition(own.grants, 0): self.grants_offset}
-        ends |= {NamedPartition(own.receipts, partition): end for partition, end in self.receipts_offsets.items()}
-        return {at: end for at, end in ends.items() if end}
-
-
-class Tables(Protocol):
-    """The table operations that the writer needs."""
-
-    def marks(self) -> Marks:
-        """Returns the point that the tables have reached in each topic."""
-
-    def orphans(self) -> pa.ChunkedArray:
-        """Returns the g of events whose batch is not in `batches`."""
-
-    def known(self, name: str, rows: pa.Table) -> pa.Table:
-        """Returns at least the compared columns of the stored rows that share a key with one of `rows`."""
-
-    def changes(self) -> Iterator[pa.Table]:
-        """Yields the grant and end rows of `subscriptions`, in chunks of ascending g."""
-
-    def groups(self) -> Iterator[pa.Table]:
-        """Yields the rows of `sequencing_groups` in chunks."""
-
-    def append(self, name: str, rows: pa.Table) -> None:
-        """Appends rows atomically."""
-
-    def merge_groups(self, intervals: Mapping[Interval, int | None]) -> None:
-        """Inserts new intervals, and sets the end of existing ones."""
-
-
-class Bulk(Protocol):
-    """Appends many new rows atomically, without building them in this process."""
-
-    def append_events(self, plans: Sequence[BatchPlan]) -> int | None:
-        """Returns the number of events whose record is missing, or None if it cannot read them and wrote nothing."""
-
-    def append_deliveries(self, plans: Sequence[ReceiptsPlan]) -> bool:
-        """Appends all deliveries of these records, or returns False and writes nothing."""
 
 
 @dataclass(eq=False)
@@ -134,9 +68,9 @@ class LineageWriter:
     def __init__(
         self,
         domain: str,
-        tables: Tables,
+        tables: "LineageTables",
         read_events: ReadEvents,
-        bulk: Bulk | None = None,
+        bulk: "Executors | None" = None,
         located: Callable[[Receipts], Receipts] = lambda receipts: receipts,
     ) -> None:
         self._located = located

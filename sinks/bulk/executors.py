@@ -30,13 +30,16 @@ _RAISED = re.compile(r"^[\w.]+: .+$", re.MULTILINE)
 
 
 class Executors:
-    """The writer's `Bulk`."""
+    """Appends many new rows atomically, without building them in this process."""
 
     def __init__(self, spark: SparkSession, settings: LineageSettings, tables: LineageTables, log: EventLog) -> None:
         self._spark, self._settings, self._tables, self._log = spark, settings, tables, log
 
     def append_events(self, plans: Sequence[BatchPlan]) -> int | None:
-        """See `Bulk`. The driver handles payloads, and deleted or damaged records."""
+        """Returns the number of events whose record is missing, or None if it cannot read them and wrote nothing.
+
+        The driver then handles them, as it does for payloads and for deleted or damaged records.
+        """
         if self._settings.payload or not self._log.has_all(plan.ranges_of(plans)):
             return None
         of_job, context = self._settings.of_sequencer(), self._spark.sparkContext
@@ -57,7 +60,7 @@ class Executors:
         return int(unread.value) if is_written else None
 
     def append_deliveries(self, plans: Sequence[ReceiptsPlan]) -> bool:
-        """See `Bulk`."""
+        """Appends all deliveries of these records, or returns False and writes nothing."""
         tasks = plan.deliveries_tasks(plans, self._spark.sparkContext.defaultParallelism)
         return self._append("deliveries", tasks, partial(rows.delivery_rows, self._settings.domain))
 

@@ -9,6 +9,7 @@ import pyarrow.compute as pc
 import structlog
 
 from totalorder.errors import EventsLost
+from totalorder.kafka.log.reader import LogReader
 from totalorder.sequencer.wire.control import Skipped, decode_answer
 from totalorder.sequencer.wire.damage import Damage, damage_in, intact_parts, repair_command, reported_ranges
 from totalorder.sequencer.wire.names import DomainTopics
@@ -16,7 +17,6 @@ from totalorder.sequencer.wire.receipts import Receipts
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.sinks.decode import event_ranges
 from totalorder.sinks.reading.contents import CONTENTS
-from totalorder.sinks.reading.history import Log
 
 _CAUSES = {"truncated": "Partition was truncated", "corrupt": "Corrupt record batch"}
 
@@ -33,7 +33,7 @@ class AcceptedDamage:
         self._ranges: dict[Source, set[tuple[int, int]]] = {}
         self._responses: dict[int, Skipped] = {}
 
-    def refresh(self, log: Log) -> None:
+    def refresh(self, log: LogReader) -> None:
         """Reads the new responses."""
         ((at, (earliest, end)),) = log.held({self._grants: 1}).items()
         for record in log.records({at: (max(earliest, self._next_offset), end)}, trimmed=True):

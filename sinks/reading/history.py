@@ -6,11 +6,10 @@ it is compared with the record itself.
 """
 
 import zlib
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from typing import Protocol
+from collections.abc import Callable, Iterable
 
 from totalorder.errors import Contradiction, EventsLost, StateError, WireError
-from totalorder.kafka.log.reader import Ranges
+from totalorder.kafka.log.reader import LogReader
 from totalorder.kafka.topic_ids import NamedPartition
 from totalorder.kafka.transport import Record, headers_of
 from totalorder.sequencer.wire.control import decode_answer
@@ -20,19 +19,10 @@ from totalorder.sinks import decode
 from totalorder.sinks.audit.progress import FOLDER, ProgressFiles
 from totalorder.sinks.decode import CutsReader, LoggedCut, LogRecord
 from totalorder.sinks.dedup import unseen
-from totalorder.sinks.writer import Marks, Tables
+from totalorder.sinks.resume import Marks
+from totalorder.sinks.tables import LineageTables
 
 _RESPONSE = ["g", "subscriber", "nonce", "kind"]
-
-
-class Log(Protocol):
-    """The part of `LogReader` that the checks need."""
-
-    def held(self, partitions: Mapping[str, int]) -> Ranges:
-        """Returns the offset range of every partition, given each topic's partition count."""
-
-    def records(self, ranges: Ranges, *, trimmed: bool = False) -> Iterator[Record]:
-        """Yields the records of the ranges."""
 
 
 def restored(at: NamedPartition, end: int, but: str) -> StateError:
@@ -63,7 +53,7 @@ def check_floor(files: ProgressFiles, marks: Marks) -> None:
 class HistoryGuard:
     """Remembers the last record of each partition that the job reads. One that Kafka has deleted is not compared."""
 
-    def __init__(self, domain: str, tables: Tables, marks: Marks) -> None:
+    def __init__(self, domain: str, tables: LineageTables, marks: Marks) -> None:
         self._domain, self._tables, self._marks = domain, tables, marks
         self._own = DomainTopics(domain=domain)
         self._ends = marks.ends(self._own)
@@ -77,7 +67,7 @@ class HistoryGuard:
                 self._ends[at] = record.offset + 1
                 self._fingerprints[at] = _fingerprint(record)
 
-    def check(self, log: Log) -> None:
+    def check(self, log: LogReader) -> None:
         """Raises StateError if Kafka has another history. Call it between reading records and writing their rows."""
         if not self._ends:
             return
@@ -94,7 +84,7 @@ class HistoryGuard:
             if self._fingerprints.get(at) != _fingerprint(record):
                 raise restored(at, self._ends[at], f"offset {record.offset} now has another record")
 
-    def _is_in_tables(self, at: NamedPartition, record: LogRecord, log: Log, earliest: int) -> bool:
+    def _is_in_tables(self, at: NamedPartition, record: LogRecord, log: LogReader, earliest: int) -> bool:
         if at.topic == self._own.cuts:
             # A cut can be decoded only from a key cut on.
             begin = self._marks.cuts_offset

@@ -30,8 +30,8 @@ from totalorder.sinks import chunking
 from totalorder.sinks.decode import BEGIN_OTHER_TABLES, LogRecord
 from totalorder.sinks.reading.damage import unrepaired
 from totalorder.sinks.reading.history import restored
+from totalorder.sinks.resume import Marks
 from totalorder.sinks.settings import LineageSettings
-from totalorder.sinks.writer import Marks
 
 Offsets = dict[str, dict[int, int]]
 """Maps topic to partition to offset."""

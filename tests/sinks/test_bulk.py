@@ -33,7 +33,7 @@ def _always_in_bulk(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 class Tasks:
-    """A `Bulk` that runs the tasks of three cores in this process. `rows` counts what they built."""
+    """Like `Executors`, but runs the tasks of three cores in this process. `rows` counts what they built."""
 
     def __init__(self, world: DomainWorld, tables: MemoryTables, *, can_run: bool = True) -> None:
         self._world, self._tables, self._can_run = world, tables, can_run

@@ -8,7 +8,7 @@ from totalorder.errors import EventsLost, PreflightFailed, StateError
 from totalorder.jobs.topics.facts import TopicFacts
 from totalorder.sinks.decode import ChainEnd, LogRecord
 from totalorder.sinks.reading.source import CatchUpProgress, check_present, starts
-from totalorder.sinks.writer import Marks
+from totalorder.sinks.resume import Marks
 
 KINDS = ("cuts", "stamps", "grants", "receipts")
 

@@ -4,7 +4,6 @@ import math
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Protocol
 
 from totalorder.errors import BrokerUnavailable
 from totalorder.jobs.reading.ranges import Range, ReadPlan
@@ -14,21 +13,8 @@ from totalorder.sequencer.wire.arrays import Ints
 from totalorder.sequencer.wire.stamps import Source
 
 
-class TimeClient(Protocol):
-    """The part of `KafkaTimeClient` that a simulation replaces."""
-
-    def offsets_at(self, asked: Asked, time_ms: int) -> Ints:
-        """See `MetadataClient.offsets_at`."""
-
-    def timestamps(self, ranges: Sequence[tuple[Source, range]]) -> Iterator[tuple[int, Ints, Ints]]:
-        """Yields a range's index with the offsets and timestamps of some of its committed records, in offset order."""
-
-    def release(self) -> None:
-        """Frees the connections and buffers of `timestamps`, which is rarely needed."""
-
-
 class KafkaTimeClient:
-    """A `TimeClient` with its own connections. `timeout_s` limits each wait for Kafka."""
+    """Makes these requests over its own connections. `timeout_s` limits each wait for Kafka."""
 
     def __init__(self, bootstrap_servers: str, kafka: Mapping[str, str], *, timeout_s: float) -> None:
         """Connects on first use. Raises SettingsError."""
@@ -41,9 +27,10 @@ class KafkaTimeClient:
         return self._metadata.offsets_at(asked, time_ms)
 
     def timestamps(self, ranges: Sequence[tuple[Source, range]]) -> Iterator[tuple[int, Ints, Ints]]:
-        """Raises the errors of `RangeReader.read`, but skips damaged records, which their batch will report.
+        """Yields a range's index with the offsets and timestamps of some of its committed records, in offset order.
 
-        It also skips offsets beyond a partition's end. The feed waits for those, and reports them.
+        Raises the errors of `RangeReader.read`, but skips damaged records, which their batch will report. It also skips
+        offsets beyond a partition's end. The feed waits for those, and reports them.
         """
         ends = self._metadata.ends([at[::2] for at, _ in ranges]).tolist()
         found = [
@@ -70,7 +57,7 @@ class KafkaTimeClient:
             yield found[index][0], block.offsets, block.timestamps
 
     def release(self) -> None:
-        """See `TimeClient`."""
+        """Frees the connections and buffers of `timestamps`, which is rarely needed."""
         if self._reader is not None:
             self._reader.close()
             self._reader = None
@@ -85,7 +72,7 @@ class KafkaTimeClient:
 class SourceRecords:
     """Implements `splitter.Records` for a list of partitions. It raises BrokerUnavailable from `until_s` on."""
 
-    client: TimeClient
+    client: KafkaTimeClient
     sources: Sequence[Source]
     until_s: float = math.inf
 

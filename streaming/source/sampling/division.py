@@ -8,7 +8,7 @@ import structlog
 
 from totalorder.errors import Error
 from totalorder.sequencer.wire.slices.records import Ints, Layout
-from totalorder.streaming.source.by_time.lookups import SourceRecords, TimeClient
+from totalorder.streaming.source.by_time.lookups import KafkaTimeClient, SourceRecords
 from totalorder.streaming.source.by_time.splitter import Records, Splitter
 
 MAX_PARTS = 50
@@ -38,7 +38,7 @@ def split_points(begins: Ints, ends: Ints, *, limit: int, ranks: Ints, now_ms: i
 class SampleDivider:
     """Implements `slice_author.Divide`."""
 
-    def __init__(self, client: TimeClient) -> None:
+    def __init__(self, client: KafkaTimeClient) -> None:
         self._client = client
 
     def __call__(self, layout: Layout, indexes: Ints, begins: Ints, ends: Ints, now_ms: int) -> Iterator[Ints]:

@@ -23,7 +23,8 @@ from totalorder.sequencer.wire.stamps import Source
 from totalorder.sequencer.wire.stamps_codec import WireRecord, encode_stamps
 from totalorder.sinks.decode import RECORD_KEY, SCHEMAS, ChainEnd, LogRecord, event_ranges, with_reads
 from totalorder.sinks.groups import Interval
-from totalorder.sinks.writer import Bulk, LineageWriter, Marks, RowCounts
+from totalorder.sinks.resume import Marks
+from totalorder.sinks.writer import LineageWriter, RowCounts
 
 PARTITIONS = 2
 Event = tuple[str, bytes]
@@ -331,7 +332,7 @@ class MemoryTables:
 
 
 def run_once(
-    world: DomainWorld, tables: MemoryTables, *, limit: int | None = None, size: int = 1000, bulk: Bulk | None = None
+    world: DomainWorld, tables: MemoryTables, *, limit: int | None = None, size: int = 1000, bulk: object = None
 ) -> RowCounts:
     """Run the job once over the current log, from the tables' position, reading `size` records at a time."""
     writer = LineageWriter(

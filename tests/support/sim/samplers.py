@@ -13,7 +13,7 @@ YEAR_MS = 365 * 86_400_000
 
 
 class SimTimeClient:
-    """A `TimeClient` on a SimKafka."""
+    """Stands in for KafkaTimeClient on a SimKafka."""
 
     def __init__(self, kafka: SimKafka) -> None:
         self.kafka, self.offsets_at = kafka, kafka.offsets_at
