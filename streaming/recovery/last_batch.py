@@ -234,13 +234,6 @@ def _ranges(cut: Cut) -> list[Range]:
         begins.setdefault(part.source, part.begin)
         slices.setdefault(part.source, []).append(SliceEnd(part.slice, part.end))
     return [
-        Range(
-            topic=source.topic,
-            topic_id=source.topic_id,
-            partition=source.partition,
-            begin=begins[source],
-            end=ends[-1].end,
-            slices=tuple(ends),
-        )
+        Range(**source._asdict(), begin=begins[source], end=ends[-1].end, slices=tuple(ends))
         for source, ends in slices.items()
     ]

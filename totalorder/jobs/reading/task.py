@@ -9,7 +9,7 @@ import numpy as np
 from totalorder.jobs.reading import pool
 from totalorder.jobs.reading.chunk import COLUMNS, MAX_EVENTS, Chunk, Ints
 from totalorder.jobs.reading.ranges import Range, ReadPlan, SliceEnds
-from totalorder.jobs.reading.reader import OnDamage, RangeReader
+from totalorder.jobs.reading.reader import RangeReader
 from totalorder.jobs.reading.records import NONE, Names, Records, controls_of, events_named, events_of
 from totalorder.sequencer.order import pi_order
 
@@ -24,13 +24,13 @@ class _Piece(NamedTuple):
     records: Records
 
 
-def read(plan: ReadPlan, *, reader: RangeReader | None = None, on_damage: OnDamage | None = None) -> Iterator[Chunk]:
+def read(plan: ReadPlan, *, reader: RangeReader | None = None) -> Iterator[Chunk]:
     """Yields every committed record of the plan's ranges in chunks. It yields no empty chunks.
 
-    `reader` replaces this process's pooled reader. See `RangeReader.read` for `on_damage` and the errors.
+    `reader` replaces this process's pooled reader. See `RangeReader.read` for the errors.
     """
     names = Names()
-    for pieces in _batched(_pieces(plan, names, reader or pool.of(plan), on_damage)):
+    for pieces in _batched(_pieces(plan, names, reader or pool.of(plan))):
         yield _packed(plan, pieces, names)
 
 
@@ -52,9 +52,9 @@ def in_total_order(chunk: Chunk) -> Chunk:
     return replace(chunk, **{name: getattr(chunk, name)[order] for name in COLUMNS}, control=control)
 
 
-def _pieces(plan: ReadPlan, names: Names, reader: RangeReader, on_damage: OnDamage | None = None) -> Iterator[_Piece]:
+def _pieces(plan: ReadPlan, names: Names, reader: RangeReader) -> Iterator[_Piece]:
     """Yields the records in pieces that fit in a chunk. Each control record is a separate piece."""
-    for at, block in reader.read(plan, on_damage=on_damage):
+    for at, block in reader.read(plan):
         topic = plan.ranges[at].topic
         is_control = topic == plan.control
         step = 1 if is_control else MAX_EVENTS
