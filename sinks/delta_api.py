@@ -100,12 +100,6 @@ def in_sql(path: str) -> str:
     return f"delta.`{escaped}`"
 
 
-def literal(text: str) -> str:
-    """Returns the SQL literal for a string."""
-    escaped = text.replace("\\", "\\\\").replace("'", "\\'")
-    return f"'{escaped}'"
-
-
 def commit(files: HadoopStore, table: str, version: int) -> str | None:
     """Returns the text of a commit, or None if it has expired or does not exist yet."""
     return files.read(f"{table}/{LOG}/{version:020d}.json")

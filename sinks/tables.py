@@ -28,6 +28,7 @@ from totalorder.jobs.spark.supplied import isolated
 from totalorder.jobs.storage.commit_lock import commit_lock
 from totalorder.jobs.storage.files import HadoopStore
 from totalorder.sinks import chunking, delta_api, local_reader, resume
+from totalorder.sinks.audit.query.sql_text import literal
 from totalorder.sinks.decode import SCHEMAS
 from totalorder.sinks.delta_api import DELTA_ERRORS, LOG, in_sql
 from totalorder.sinks.groups import CHANGE, Interval
@@ -161,7 +162,7 @@ class LineageTables:
         if not (missing := table.to_add(found)):
             return
         alter = f"ALTER TABLE {in_sql(self.path(name))}"
-        columns = ", ".join(f"`{one.name}` {one.type} COMMENT {delta_api.literal(one.comment)}" for one in missing)
+        columns = ", ".join(f"`{one.name}` {one.type} COMMENT {literal(one.comment)}" for one in missing)
         with self.turn():
             self._spark.sql(f"{alter} SET TBLPROPERTIES ('{VERSION_PROPERTY}' = '{VERSION}')")
             self._spark.sql(f"{alter} ADD COLUMNS ({columns})")

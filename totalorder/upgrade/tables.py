@@ -20,7 +20,8 @@ from totalorder.config import Settings
 from totalorder.errors import StateError
 from totalorder.kafka.topic_ids import NamedPartition
 from totalorder.sequencer.wire.stamps_codec import decode_part
-from totalorder.sinks.delta_api import in_sql, is_table, literal
+from totalorder.sinks.audit.query.sql_text import literal
+from totalorder.sinks.delta_api import in_sql, is_table
 from totalorder.sinks.schema import DOMAIN_PROPERTY, TABLES, VERSION, VERSION_PROPERTY, check_version
 from totalorder.sinks.tables import LineageTables, absent
 from totalorder.upgrade.checkpoint import Checkpoint

@@ -5,9 +5,12 @@ retention has left there as constants, and the views fail once retention has del
 """
 
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator, Sequence
 from itertools import count
 
+import numpy as np
+
+from totalorder.sinks import chunking
 from totalorder.sinks.audit.definitions import Audit, audits
 from totalorder.sinks.audit.query.root import table_path
 from totalorder.sinks.audit.query.sql_text import literal, without_comments, words_of
@@ -111,28 +114,19 @@ def _baseline(window: Window, first_batch: int) -> Iterator[str]:
     rows = [", ".join(literal(row[name]) for name in BASELINE_TYPES) for row in window.baseline.to_pylist()]
     typed = enumerate(BASELINE_TYPES.items(), 1)
     casts = ", ".join(f"CAST(col{at} AS {kind}) AS `{name}`" for at, (name, kind) in typed)
-    selects = [f"SELECT {casts} FROM VALUES\n{part}" for part in _packed((f"  ({row})" for row in rows), ",\n")]
+    selects = [f"SELECT {casts} FROM VALUES\n{part}" for part in _packed([f"  ({row})" for row in rows], ",\n")]
 
     names, comment = (f"baseline_part_{number}" for number in count(1)), literal("Some rows of the view baseline")
     while len(selects) > 1:
         parts = {next(names): sql for sql in selects}
         yield from (f"CREATE OR REPLACE VIEW {name} COMMENT {comment} AS\n{sql}" for name, sql in parts.items())
-        selects = list(_packed((f"SELECT * FROM {name}" for name in parts), _UNION))
+        selects = _packed([f"SELECT * FROM {name}" for name in parts], _UNION)
 
     comment = literal("The summary of the rows that retention has deleted")
     yield f"CREATE OR REPLACE VIEW baseline COMMENT {comment} AS\n" + _UNION.join([first, *selects])
 
 
-def _packed(items: Iterable[str], separator: str) -> Iterator[str]:
+def _packed(items: Sequence[str], separator: str) -> list[str]:
     """Joins the items into as few texts of at most `_PART_BYTES` as their order allows."""
-    part: list[str] = []
-    size = 0
-    for item in items:
-        added = len(item.encode()) + len(separator)
-        if part and size + added > _PART_BYTES:
-            yield separator.join(part)
-            part, size = [], 0
-        part.append(item)
-        size += added
-    if part:
-        yield separator.join(part)
+    sizes = np.array([len(item.encode()) + len(separator) for item in items], np.int64)
+    return [separator.join(items[first:end]) for first, end in chunking.runs(sizes, _PART_BYTES)]
