@@ -213,30 +213,20 @@ def _store(settings: Settings, *, check: bool) -> Iterator[FileStore]:
         stop_session(spark)
 
 
+@dataclass(frozen=True, eq=False)
 class _Recovery:
     """One recovery run.
 
-    `settings` has the number of stamps partitions that Kafka has now, and `wanted` the number for the new checkpoint.
+    `_settings` has the number of stamps partitions that Kafka has now, and `_wanted` the number for the new checkpoint.
     """
 
-    def __init__(
-        self,
-        settings: Settings,
-        wanted: Settings,
-        keys: Keys | None,
-        topics: TopicAdmin,
-        own: Mapping[str, TopicFacts],
-        store: FileStore,
-        on_progress: Callable[[str], None],
-    ) -> None:
-        self._settings, self._topics, self._own, self._store, self._on_progress = (
-            settings,
-            topics,
-            own,
-            store,
-            on_progress,
-        )
-        self._wanted, self._keys = wanted, keys
+    _settings: Settings
+    _wanted: Settings
+    _keys: Keys | None
+    _topics: TopicAdmin
+    _own: Mapping[str, TopicFacts]
+    _store: FileStore
+    _on_progress: Callable[[str], None]
 
     def run(self, *, check: bool, settle_s: float) -> Report:
         """See `recover`."""

@@ -242,10 +242,7 @@ def _interruptible(java: subprocess.Popen[bytes], stopping: threading.Event) -> 
 
 
 def _conf(settings: Settings, tmpdir: Path | None = None) -> SparkConf:
-    conf = SparkConf()
-    for key, value in static_conf(settings, tmpdir).items():
-        conf.set(key, value)
-    return conf
+    return SparkConf().setAll(list(static_conf(settings, tmpdir).items()))
 
 
 def _launch(conf: SparkConf, fds: list[int], last_lines: deque[str]) -> Any:

@@ -39,10 +39,7 @@ class TransactionalIdAcl(Acl):
     """An Acl whose `topics` are transactional ids."""
 
     __slots__ = ()
-
-    @property
-    def _flag(self) -> str:
-        return "--transactional-id"
+    _flag = "--transactional-id"
 
     def _asdict(self) -> dict[str, Any]:
         return {"operations": self.operations, "topics": (), "transactional_ids": self.topics}
@@ -52,10 +49,7 @@ class GroupAcl(Acl):
     """An Acl whose `topics` are consumer groups."""
 
     __slots__ = ()
-
-    @property
-    def _flag(self) -> str:
-        return "--group"
+    _flag = "--group"
 
     def _asdict(self) -> dict[str, Any]:
         return {"operations": self.operations, "topics": (), "groups": self.topics}
