@@ -307,7 +307,9 @@ class Sequencer:
                     self._broker.answers(self._handle_snapshots)
             self._sample()  # Only a job that stops on request samples during its shutdown.
         except Exception as error:
-            self._fail(self._explained(error))
+            failure = self._explained(error)
+            if not self._stopping.is_set():
+                self._failure = failure
         finally:
             try:
                 self._release()
@@ -354,10 +356,6 @@ class Sequencer:
         """Logs the losses that a batch recorded in the total order."""
         for loss in skipped:
             self._log.error("loss recorded", topic=loss["topic"], id=loss["topic_id"], g=loss["g"], lost=loss["lost"])
-
-    def _fail(self, error: Error) -> None:
-        if not self._stopping.is_set():
-            self._failure = error
 
     def _explained(self, error: Exception) -> Error:
         """Converts an exception to a totalorder error. If the watchdog ended the job, the stall is the real cause."""

@@ -30,10 +30,6 @@ class Backoff:
         self._tries += 1
         self.next_s = now_s + backoff_s(self._tries, FIRST_PAUSE_S, LONGEST_PAUSE_S)
 
-    def reset(self) -> None:
-        self._tries = 0
-        self.next_s = 0.0
-
 
 class Connections:
     """Only the sampler's thread uses it.

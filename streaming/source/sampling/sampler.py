@@ -279,7 +279,7 @@ class OffsetSampler:
             self._warn("offset samples are far apart", look.ended_s, longest_ms=round(took_s * 1000))
         if self._is_reconnecting and not look.silent:
             self._is_reconnecting = False
-            self._refresh_backoff.reset()
+            self._refresh_backoff = Backoff()
             self._connections.reset_backoffs()
         self._on_look(look)
 
@@ -486,7 +486,7 @@ class OffsetSampler:
         if watched is not None:
             self._ends.watch(*watched)
             self._routes, self._is_routed = [], False
-            self._refresh_backoff.reset()
+            self._refresh_backoff = Backoff()
             self._refresh_leaders()
 
         if expected is not self._expected:
