@@ -28,13 +28,13 @@ from totalorder.jobs.spark.supplied import isolated
 from totalorder.jobs.storage.commit_lock import commit_lock
 from totalorder.jobs.storage.files import HadoopStore
 from totalorder.sinks import chunking, delta_api, local_reader, resume
+from totalorder.sinks.audit.query.sql_text import literal
 from totalorder.sinks.decode import SCHEMAS
 from totalorder.sinks.delta_api import DELTA_ERRORS, LOG, in_sql
-from totalorder.sinks.groups import Interval
+from totalorder.sinks.groups import CHANGE, Interval
 from totalorder.sinks.local_reader import TableState
 from totalorder.sinks.schema import DOMAIN_PROPERTY, RETENTION, TABLES, VERSION, VERSION_PROPERTY, Table, check_version
 from totalorder.sinks.session import INTERPRETED, to_frame
-from totalorder.sinks.writer import CHANGE, Marks
 
 APP_ID = "totalorder-lineage"
 _ROWS_PER_FILE = 100_000
@@ -162,7 +162,7 @@ class LineageTables:
         if not (missing := table.to_add(found)):
             return
         alter = f"ALTER TABLE {in_sql(self.path(name))}"
-        columns = ", ".join(f"`{one.name}` {one.type} COMMENT {delta_api.literal(one.comment)}" for one in missing)
+        columns = ", ".join(f"`{one.name}` {one.type} COMMENT {literal(one.comment)}" for one in missing)
         with self.turn():
             self._spark.sql(f"{alter} SET TBLPROPERTIES ('{VERSION_PROPERTY}' = '{VERSION}')")
             self._spark.sql(f"{alter} ADD COLUMNS ({columns})")
@@ -221,7 +221,7 @@ class LineageTables:
         """Returns the current contents of a table."""
         return self._spark.read.format("delta").load(self.path(name))
 
-    def marks(self) -> Marks:
+    def marks(self) -> resume.Marks:
         """Returns the point that the tables have reached in each topic."""
         return resume.marks(self._query)
 

@@ -44,16 +44,22 @@ from totalorder.kafka.connection.protocol import (
     read_epochs,
     read_metadata,
 )
+from totalorder.kafka.fetching.background import Background
 from totalorder.sequencer.wire.stamps import Source
-from totalorder.streaming.source.sampling.background import LONGEST_PAUSE_S, BackgroundCall, Backoff
-from totalorder.streaming.source.sampling.connections import CONNECT_S, Connections
+from totalorder.streaming.source.sampling.connections import (
+    CALL_THREAD,
+    CONNECT_S,
+    LONGEST_PAUSE_S,
+    Backoff,
+    Connections,
+)
 from totalorder.streaming.source.sampling.growth import GrowthHold, Probe, listed, probes_by_leader
 from totalorder.streaming.source.sampling.interval import Minute, SampleInterval, SampleStatistics
+from totalorder.streaming.source.sampling.log_marks import marks_of
 from totalorder.streaming.source.sampling.policy import (
     MOMENT_S,
     Doubt,
     Ends,
-    Ints,
     Mark,
     OffsetSample,
     denied_topics,
@@ -110,7 +116,6 @@ class OffsetSampler:
 
         # The sampler's thread replaces these values, and other threads read them without a lock.
         self._newest: OffsetSample | None = None
-        self._marked: tuple[OffsetSample, Ints] | None = None
         self._failure: Error | None = None
         self._growth = GrowthHold(settings.longest_wait_s)
 
@@ -124,7 +129,7 @@ class OffsetSampler:
         """Whether `_cluster` was requested for the current partitions."""
         self._expected: frozenset[str] | None = None
         """See `expect`. It is None if the sampler sends no probes."""
-        self._leader_refresh: BackgroundCall[Cluster] | None = None
+        self._leader_refresh: Background[Cluster] | None = None
         self._refresh_at_s, self._refresh_backoff = math.inf, Backoff()
         self._read_metadata = lru_cache(8)(read_metadata)
         self._incomplete_s = math.inf
@@ -194,11 +199,7 @@ class OffsetSampler:
 
     def marks(self) -> dict[Source, Mark]:
         """Returns the known end offsets of the latest sample with their leader epochs."""
-        if self._marked is None:
-            return {}
-        look, epochs = self._marked
-        rows = zip(look.sources, look.ends.tolist(), epochs.tolist(), strict=True)
-        return {source: Mark(end, epoch) for source, end, epoch in rows if end >= 0}
+        return {source: mark for source, mark in marks_of(self._newest).items() if mark.end >= 0}
 
     @property
     def failure(self) -> Error | None:
@@ -227,7 +228,7 @@ class OffsetSampler:
 
     def _close(self) -> None:
         self._connections.close()
-        BackgroundCall(self._metadata.close)  # Closing blocks until a request in flight has finished.
+        Background(CALL_THREAD, self._metadata.close)  # Closing blocks until a request in flight has finished.
 
     def _step(self) -> None:
         began_s, spent_s = time.monotonic(), time.thread_time()
@@ -265,7 +266,7 @@ class OffsetSampler:
 
     def _deliver(self, look: OffsetSample) -> None:
         was_silent = self._newest is not None and bool(self._newest.silent)
-        self._newest, self._marked = look, (look, self._ends.epochs)
+        self._newest = look
         since_s = self._minute.add_sample(look.began_s, look.ended_s, len(look.silent))
         took_s = max(since_s, look.ended_s - look.began_s)
         if look.silent and self._ends.denied and not self._ends.electable(look.silent):
@@ -278,7 +279,7 @@ class OffsetSampler:
             self._warn("offset samples are far apart", look.ended_s, longest_ms=round(took_s * 1000))
         if self._is_reconnecting and not look.silent:
             self._is_reconnecting = False
-            self._refresh_backoff.reset()
+            self._refresh_backoff = Backoff()
             self._connections.reset_backoffs()
         self._on_look(look)
 
@@ -485,10 +486,7 @@ class OffsetSampler:
         if watched is not None:
             self._ends.watch(*watched)
             self._routes, self._is_routed = [], False
-            if self._leader_refresh is not None:
-                self._leader_refresh.abandon()
-                self._leader_refresh = None
-            self._refresh_backoff.reset()
+            self._refresh_backoff = Backoff()
             self._refresh_leaders()
 
         if expected is not self._expected:
@@ -497,8 +495,10 @@ class OffsetSampler:
                 self._route(self._cluster)
 
     def _refresh_leaders(self) -> None:
+        """Starts a request for the leaders. The result of an earlier one that is still running is ignored."""
         names = sorted({source.topic for source in self._ends.sources})
-        self._leader_refresh = BackgroundCall(lambda: self._metadata.cluster(names, may_be_denied=self._may_be_denied))
+        request = partial(self._metadata.cluster, names, may_be_denied=self._may_be_denied)
+        self._leader_refresh = Background(CALL_THREAD, request)
 
     def _reconnect(self, now_s: float) -> None:
         """Refreshes the leaders and opens missing connections, while a response is missing."""
@@ -519,16 +519,16 @@ class OffsetSampler:
         return addresses
 
     def _collect_calls(self, now_s: float) -> None:
-        if self._leader_refresh is not None and self._leader_refresh.is_done:
+        if self._leader_refresh is not None and self._leader_refresh.future.done():
             refresh, self._leader_refresh = self._leader_refresh, None
             try:
-                cluster = merged(self._cluster, refresh.result())
+                cluster = merged(self._cluster, refresh.future.result())
             except (BrokerUnavailable, ResponseError, SettingsError) as error:
                 self._connections.tolerate(error)
             else:
                 self._refresh_at_s = time.monotonic() + refresh_interval_s(cluster)
                 self._ends.denied = denied_topics(cluster)
-                self._ends.confirm(self._route(cluster), refresh.began_s)
+                self._ends.confirm(self._route(cluster), refresh.started_at)
             self._connections.open_missing(self._addresses(now_s), now_s)
         self._connections.collect()
 
