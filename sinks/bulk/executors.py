@@ -47,6 +47,9 @@ class Executors:
             bootstrap_servers=of_job.bootstrap_servers,
             kafka=of_job.kafka,
             control=of_job.own_topics.control,
+            topic_by="topic",
+            cut=0,
+            topic_order=(),
             ranges=(),
             silence_s=of_job.broker_timeout_s,
         )

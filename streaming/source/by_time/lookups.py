@@ -44,6 +44,10 @@ class KafkaTimeClient:
         plan = ReadPlan(
             bootstrap_servers=self._servers,
             kafka=self._kafka,
+            control="",
+            topic_by="topic",
+            cut=0,
+            topic_order=(),
             ranges=tuple(Range(**at._asdict(), begin=begin, end=end, slices=()) for _, at, begin, end in found),
             silence_s=self._timeout_s,
         )

@@ -82,15 +82,14 @@ class ReadPlan:
     `kafka` uses the Java client's setting names. `control` is the domain's control topic, whose records are read with
     their values. `topic_by` selects the source of an event's pub/sub topic: "topic", "key" or "header:NAME". `cut` is
     the number of the batch's cut. Between records with equal timestamps, the earlier topic in `topic_order` wins.
-    The defaults suit a plan that only `RangeReader` reads.
     """
 
     bootstrap_servers: str
     kafka: Mapping[str, str]
-    control: str = ""
-    topic_by: str = "topic"
-    cut: int = 0
-    topic_order: tuple[str, ...] = ()
+    control: str
+    topic_by: str
+    cut: int
+    topic_order: tuple[str, ...]
     ranges: tuple[Range, ...]
     silence_s: float
     """Reading fails if none of the remaining records arrive for this many seconds."""
