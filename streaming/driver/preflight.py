@@ -17,7 +17,6 @@ from totalorder.jobs.topics.own_topics import (
     NewTopic as NewTopic,
     own_problems,
     own_topics as own_topics,
-    replaceable,
     unsupported_type,
 )
 from totalorder.kafka.service_topics import layout_problem
@@ -69,7 +68,7 @@ def check(settings: Settings, facts: Facts) -> None:
 
 def check_own(settings: Settings, topics: Mapping[str, TopicFacts]) -> None:
     """Raises PreflightFailed if the domain's own topics are misconfigured or missing, except for replaceable ones."""
-    needed = [own.name for own in own_topics(settings) if own.name not in replaceable(settings)]
+    needed = [own.name for own in own_topics(settings) if own.name not in settings.own_topics.replaceable()]
     missing = [f"Topic does not exist: {name}" for name in needed if name not in topics]
     if settings.own_topics.stamps in topics and settings.own_topics.cuts not in topics:
         missing.append(f"Domain has stamps but no cuts. {RUN_UPGRADE}")

@@ -512,3 +512,14 @@ def test_an_applications_history_is_read_only_if_the_checkpoint_has_it() -> None
     found = {**own(given), **events(), "d.history": topic("id")}
     assert problems(given, found, reading(given, "d.history")) == ""
     assert "d.history cannot be an event topic" in problems(given, found, begun(given))
+
+
+def test_a_recovery_needs_only_the_topics_that_the_job_cannot_create_again() -> None:
+    given = settings()
+    replaced = ("d.receipts", "d.slices", "d.state")
+    kept = {name: facts for name, facts in own(given).items() if name not in replaced}
+    preflight.check_own(given, kept)
+
+    del kept["d.grants"]
+    with pytest.raises(PreflightFailed, match=r"Topic does not exist: d\.grants"):
+        preflight.check_own(given, kept)

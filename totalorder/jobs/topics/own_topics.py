@@ -107,11 +107,6 @@ def _optional(settings: Settings, name: str) -> tuple[tuple[str, ...], ...]:
     return tuple(tuple(key for key in keys if key not in chosen) for keys in _OPTIONAL)
 
 
-def replaceable(settings: Settings) -> frozenset[str]:
-    """Returns the own topics that a recovery does not need. Each start of the job creates them if they are missing."""
-    return frozenset({settings.own_topics.state, settings.own_topics.slices})
-
-
 # --- checks -----------------------------------------------------------------------------------------------------------
 
 
