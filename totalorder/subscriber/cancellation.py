@@ -1,20 +1,15 @@
 """Lets the owner of a Subscriber end the unlimited waits of its constructor: as a standby, or for a consumer group."""
 
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
+from contextlib import AbstractContextManager
 from contextvars import ContextVar
 
 _condition: ContextVar[Callable[[], bool]] = ContextVar("is_cancelled", default=lambda: False)
 
 
-@contextmanager
-def cancelled_when(condition: Callable[[], bool]) -> Iterator[None]:
+def cancelled_when(condition: Callable[[], bool]) -> AbstractContextManager[object]:
     """Makes such a wait in this block raise SubscriptionEnded once the condition holds."""
-    token = _condition.set(condition)
-    try:
-        yield
-    finally:
-        _condition.reset(token)
+    return _condition.set(condition)
 
 
 def is_cancelled() -> bool:

@@ -8,8 +8,8 @@ move the row past that topic's events. The owner must therefore follow two rules
 - If another process may commit such an event during the start, as when this one is a standby, it passes `verify`.
 """
 
-from collections.abc import Callable, Collection, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Collection
+from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from typing import NamedTuple
 
@@ -24,8 +24,9 @@ class Joining(NamedTuple):
 _joining: ContextVar[Joining] = ContextVar("joining")
 
 
-@contextmanager
-def joining_at_stored_position(topics: Collection[str], verify: Callable[[], object] = lambda: None) -> Iterator[None]:
+def joining_at_stored_position(
+    topics: Collection[str], verify: Callable[[], object] = lambda: None
+) -> AbstractContextManager[object]:
     """Gives a Subscriber that is constructed in this block every event of these topics after its store's position.
 
     The id need not have been subscribed to them. Pass them at every start: only the caller knows that they apply.
@@ -34,11 +35,7 @@ def joining_at_stored_position(topics: Collection[str], verify: Callable[[], obj
         topics: Some or all of the Subscriber's topics.
         verify: Called once no previous process can commit, and before the row advances. An error ends the start.
     """
-    token = _joining.set(Joining(frozenset(topics), verify))
-    try:
-        yield
-    finally:
-        _joining.reset(token)
+    return _joining.set(Joining(frozenset(topics), verify))
 
 
 def current_joining() -> Joining:

@@ -3,7 +3,7 @@
 import os
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
 from types import TracebackType
 
@@ -170,14 +170,9 @@ class CallGuard:
             remedy=f"Use a {self._kind} from one thread. Only stop() and a Subscriber's sync() work from elsewhere",
         )
 
-    @contextmanager
-    def handling(self) -> Iterator[None]:
+    def handling(self) -> AbstractContextManager[object]:
         """Mark a block that runs handlers or callbacks. Tasks, and threads with a copy of the context, inherit it."""
-        token = _handling.set((*_handling.get(), self))
-        try:
-            yield
-        finally:
-            _handling.reset(token)
+        return _handling.set((*_handling.get(), self))
 
     @property
     def is_handling(self) -> bool:

@@ -5,8 +5,8 @@ about an event stays that of the ordered topic's record. A marker is never part 
 batch, so no event is taken from the session and then held back.
 """
 
-from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Iterable, Sequence
+from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from itertools import takewhile
 from typing import Any
@@ -31,14 +31,9 @@ from totalorder.subscriber.standby.exported import ExportTracker, export_options
 _IS_SERVICE = ContextVar("totalorder_is_service", default=False)
 
 
-@contextmanager
-def receiving_service_records() -> Iterator[None]:
+def receiving_service_records() -> AbstractContextManager[object]:
     """Make a Subscriber that this thread creates in the block deliver the services' records, if it has `replica_of`."""
-    token = _IS_SERVICE.set(True)
-    try:
-        yield
-    finally:
-        _IS_SERVICE.reset(token)
+    return _IS_SERVICE.set(True)
 
 
 class OrderedTopicSource(DomainSubscriptionSource):

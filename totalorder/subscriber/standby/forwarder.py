@@ -3,7 +3,7 @@
 import math
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from contextvars import ContextVar
 
 from totalorder.errors import SettingsError, StoreUnavailable, SubscriptionEnded
@@ -70,12 +70,8 @@ class Forwarder(Requester):
     @contextmanager
     def waiting(self) -> Iterator[None]:
         """Forward calls while a Subscriber's constructor runs in this block."""
-        token = _waiting.set(self)
-        try:
+        with closing(self), _waiting.set(self):
             yield
-        finally:
-            _waiting.reset(token)
-            self.close()
 
     def start(self, options: Options, partition: Partition, digest: str) -> None:
         """Start the threads, unless an earlier turn has. `digest` is that of this process's Candidate."""
