@@ -5,11 +5,10 @@ knows which one it uses. Each client is imported on first use, because importing
 """
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
 from threading import Thread
 from typing import TYPE_CHECKING, Any, Protocol
 
-from totalorder.kafka.factory import Client, live_transport_of, transport_of
+from totalorder.kafka.factory import live_transport_of, transport_of
 from totalorder.kafka.transport import Partition, Transport
 from totalorder.sequencer.wire.names import DomainTopics
 
@@ -54,60 +53,55 @@ class Clients(Protocol):
         """Give up the threads of a `run` that ends while handlers are still running."""
 
 
-@dataclass(frozen=True, kw_only=True, repr=False)  # a repr would show secrets
 class KafkaClients:
-    """The Clients of real brokers. The fields are those of Options, whose transports replace new ones."""
+    """The Clients of real brokers, for an Options. Its transports, if it has any, replace new ones."""
 
-    domain: str
-    bootstrap_servers: str
-    client: Client
-    kafka: Mapping[str, Any] | None
-    start_timeout_s: float
-    outage_timeout_s: float
-    max_buffered: int
-    given_transport: Transport | None
-    given_live_transport: Transport | None
+    def __init__(self, options: Any) -> None:
+        self._options = options
+        self._brokers: tuple[str, Mapping[str, Any]] = options.bootstrap_servers, options.kafka or {}
 
     @property
     def has_brokers(self) -> bool:
         """See Clients."""
-        return self.given_transport is None
+        return self._options.transport is None
 
     def transport(self) -> Transport:
         """See Clients."""
         from totalorder.kafka.kafka_python.clients import CONNECT_TIMEOUT_S
 
-        own = DomainTopics(domain=self.domain).own()
-        timeout_s = min(CONNECT_TIMEOUT_S, self.start_timeout_s)
-        return self.given_transport or transport_of(self.client)(
-            self.bootstrap_servers, self.kafka, prompt=own, connect_timeout_s=timeout_s, **self._limits()
+        options = self._options
+        own = DomainTopics(domain=options.domain).own()
+        timeout_s = min(CONNECT_TIMEOUT_S, options.start_timeout_s)
+        return options.transport or transport_of(options.client)(
+            options.bootstrap_servers, options.kafka, prompt=own, connect_timeout_s=timeout_s, **self._limits()
         )
 
     def live_transport(self) -> Transport:
         """See Clients."""
-        connect = live_transport_of(self.client)
-        return self.given_live_transport or connect(self.bootstrap_servers, self.kafka, **self._limits())
+        options = self._options
+        connect = live_transport_of(options.client)
+        return options.live_transport or connect(options.bootstrap_servers, options.kafka, **self._limits())
 
     def _limits(self) -> dict[str, Any]:
-        return {"outage_timeout_s": self.outage_timeout_s, "max_poll_records": self.max_buffered}
+        return {"outage_timeout_s": self._options.outage_timeout_s, "max_poll_records": self._options.max_buffered}
 
     def domain_ends(self) -> "DomainEnds":
         """See Clients."""
         from totalorder.kafka.log.ends import DomainEnds
 
-        return DomainEnds(self.domain, self.bootstrap_servers, self.kafka or {})
+        return DomainEnds(self._options.domain, *self._brokers)
 
     def log_reader(self, timeout_s: float) -> "LogReader":
         """See Clients."""
         from totalorder.kafka.log.reader import LogReader
 
-        return LogReader(self.bootstrap_servers, self.kafka or {}, timeout_s)
+        return LogReader(*self._brokers, timeout_s)
 
     def log_writer(self, partition: Partition) -> "LogWriter":
         """See Clients."""
         from totalorder.kafka.log.writer import LogWriter
 
-        return LogWriter(self.bootstrap_servers, self.kafka or {}, partition.topic, partition.number)
+        return LogWriter(*self._brokers, partition.topic, partition.number)
 
     def note_open(self, subscriber: Any) -> None:
         """Brokers do not need to know."""

@@ -151,17 +151,7 @@ class Options:
     @property
     def clients(self) -> Clients:
         """What provides the Kafka clients for these options."""
-        return self.memory or KafkaClients(
-            domain=self.domain,
-            bootstrap_servers=self.bootstrap_servers,
-            client=self.client,
-            kafka=self.kafka,
-            start_timeout_s=self.start_timeout_s,
-            outage_timeout_s=self.outage_timeout_s,
-            max_buffered=self.max_buffered,
-            given_transport=self.transport,
-            given_live_transport=self.live_transport,
-        )
+        return self.memory or KafkaClients(self)
 
     def reads(self, kafka_topic: str) -> bool:
         """Return whether `kafka_topics` allows reading a Kafka topic's events."""
