@@ -23,9 +23,10 @@ class BlockingHost(Host):
 
     is_async = False
 
-    def __init__(self, subscriber: Hostable[Any]) -> None:
+    def __init__(self, subscriber: Hostable[Any], owner: AsyncHostable | None = None) -> None:
         self._subscriber = subscriber
-        self._internals = internals = SubscriberInternals(subscriber)
+        self._outer: Hostable[Any] | AsyncHostable = subscriber if owner is None else owner
+        self._internals = internals = SubscriberInternals(subscriber, self._outer)
 
         self.id = internals.id
         self.source = internals.source
@@ -64,7 +65,7 @@ class BlockingHost(Host):
         return self._internals.error_if_closed()
 
     def stop(self) -> None:
-        self._subscriber.stop()
+        self._outer.stop()
 
     def leave(self, event: Item) -> None:
         if self.guard.failure is None:
@@ -121,7 +122,7 @@ class BlockingHost(Host):
         await self.call(rest)
 
     def acknowledge(self, event: Item, within: Any = None) -> Any:
-        return self._subscriber.ack(event) if within is None else self._subscriber.ack(event, within=within)
+        return self._outer.ack(event) if within is None else self._outer.ack(event, within=within)
 
     async def rest(self, timeout_s: float) -> bool:
         self._internals.rest(timeout_s)
@@ -174,20 +175,10 @@ class AsyncHost(BlockingHost):
     def __init__(self, subscriber: AsyncHostable) -> None:
         self._async_subscriber = subscriber
         self._async_internals = AsyncSubscriberInternals(subscriber)
-        super().__init__(self._async_internals.started)
+        super().__init__(self._async_internals.started, subscriber)
 
         if not self.source.options.live:  # the acknowledgement would move `position`, which the subscriber caches
             self._keep_acknowledgement = None
-
-    @property
-    def is_stopped(self) -> bool:
-        return self._async_internals.is_stopped
-
-    def closed_error(self) -> Error | None:
-        return self._async_internals.error_if_closed()
-
-    def stop(self) -> None:
-        self._async_subscriber.stop()
 
     def _only_caller(self) -> AbstractContextManager[None]:
         return self._async_internals.polling()
@@ -196,8 +187,7 @@ class AsyncHost(BlockingHost):
         return await self._async_internals.call(work)
 
     def take_at_once(self) -> Item | None:
-        internals = self._async_internals
-        return None if internals.is_stopped or self.source.is_stopped else internals.poll_at_once()
+        return None if self._internals.is_stopped or self.source.is_stopped else self._async_internals.poll_at_once()
 
     def advancer(self) -> Callable[[], Item | None]:
         return self._async_internals.while_delivering(super().advancer())
@@ -215,10 +205,6 @@ class AsyncHost(BlockingHost):
         if self._async_subscriber.stopped or self._async_internals.is_closed:
             return None
         return list(await self._async_subscriber.poll_batch(max_events, math.inf)) or None
-
-    def acknowledge(self, event: Item, within: Any = None) -> Any:
-        subscriber = self._async_subscriber
-        return subscriber.ack(event) if within is None else subscriber.ack(event, within=within)
 
     async def rest(self, timeout_s: float) -> bool:
         await self._async_internals.rest(timeout_s)

@@ -38,6 +38,8 @@ class Hostable(EventStream[Handed]):
 class SubscriberInternals(StreamInternals[SubscriptionSource]):
     """The interface to a Subscriber. Only its polling thread may call the functions that poll or rest.
 
+    `outer` is what the application stops and closes: that Subscriber, or the AsyncSubscriber that owns it.
+
     Attributes:
         id: The subscriber's id.
         store: Its `positions`.
@@ -48,9 +50,10 @@ class SubscriberInternals(StreamInternals[SubscriptionSource]):
         rest: Does the background work of `poll` without delivering events, until a timeout or `stop`.
     """
 
-    def __init__(self, subscriber: Hostable[Any]) -> None:
+    def __init__(self, subscriber: Hostable[Any], outer: "Hostable[Any] | AsyncHostable") -> None:
         super().__init__(subscriber)
         self._subscriber = subscriber
+        self._outer = outer
 
         self.id = subscriber._id
         self.store = subscriber._store
@@ -64,11 +67,11 @@ class SubscriberInternals(StreamInternals[SubscriptionSource]):
     @property
     def is_stopped(self) -> bool:
         """Whether `stop` was called without `drain`."""
-        return self._subscriber._stopped
+        return self._outer._stopped
 
     def error_if_closed(self) -> Error | None:
         """Return the error for a call on the subscriber, if it is closed."""
-        return self.closed_error(self._subscriber._kind) if self.is_closed else None
+        return self.closed_error(self._outer._kind) if self._outer._closed else None
 
     def has_callback(self, news: News) -> bool:
         """Return whether the application has a callback for this notification."""
@@ -129,18 +132,9 @@ class AsyncSubscriberInternals:
         self.leftover = subscriber._leftover
 
     @property
-    def is_stopped(self) -> bool:
-        """Whether `stop` was called without `drain`."""
-        return self._subscriber._stopped
-
-    @property
     def is_closed(self) -> bool:
         """Whether `close` was called. The thread may not have closed its Subscriber yet."""
         return self._subscriber._closed
-
-    def error_if_closed(self) -> Error | None:
-        """Return the error for a call on the subscriber, if it is closed."""
-        return self.started._after_close(self._subscriber._kind) if self.is_closed else None
 
     def while_delivering(self, take: Callable[[], Item | None]) -> Callable[[], Item | None]:
         """Return a function that calls `take`, unless the subscriber is stopped, closed or paused."""
