@@ -208,8 +208,32 @@ class AsyncStream[S: Subscriber[Any] | Reader[Any], Handed: Event | Lost]:
     async def _take(
         self, max_events: int, timeout_s: float, has_moved: Callable[[], bool] | None = None
     ) -> EventBatch[Handed]:
+        """Return the next batch, starting with any events that a cancelled call left in `_slice` or `_kept`."""
         with self._polling():
-            return await self._taken(max_events, self._clock() + timeout_s, has_moved)
+            deadline = self._clock() + timeout_s
+            stream = self._started
+            self._open_owner()
+
+            while not self._closed:
+                if self._kept and not self._held:
+                    stream._check()
+                    batch, rest = self._kept.popleft().split(max_events)
+                    if rest:
+                        self._kept.appendleft(rest)
+                        self._note_split(batch)
+                    return batch
+
+                remaining = deadline - self._clock()
+                if taken := await self._next_slice(
+                    max_events, max(0.0, min(remaining, SLICE_S)), progress=has_moved is not None
+                ):
+                    self._kept.append(taken)
+                    continue
+                if self._kept and self._held and (stream.finished or stream.stopped):
+                    await asyncio.sleep(min(remaining, SLICE_S))  # the thread no longer blocks, so avoid a busy loop
+                if remaining <= 0 or self.finished or self.stopped or (has_moved is not None and has_moved()):
+                    break
+            return stream._source.empty_batch()
 
     @contextmanager
     def _polling(self) -> Iterator[None]:
@@ -223,34 +247,6 @@ class AsyncStream[S: Subscriber[Any] | Reader[Any], Handed: Event | Lost]:
             yield
         finally:
             self._taking = False
-
-    async def _taken(
-        self, max_events: int, deadline: float, has_moved: Callable[[], bool] | None
-    ) -> EventBatch[Handed]:
-        """Return the next batch, starting with any events that a cancelled call left in `_slice` or `_kept`."""
-        stream = self._started
-        self._open_owner()
-
-        while not self._closed:
-            if self._kept and not self._held:
-                stream._check()
-                batch, rest = self._kept.popleft().split(max_events)
-                if rest:
-                    self._kept.appendleft(rest)
-                    self._note_split(batch)
-                return batch
-
-            remaining = deadline - self._clock()
-            if taken := await self._next_slice(
-                max_events, max(0.0, min(remaining, SLICE_S)), progress=has_moved is not None
-            ):
-                self._kept.append(taken)
-                continue
-            if self._kept and self._held and (stream.finished or stream.stopped):
-                await asyncio.sleep(min(remaining, SLICE_S))  # the thread no longer blocks, so avoid a busy loop
-            if remaining <= 0 or self.finished or self.stopped or (has_moved is not None and has_moved()):
-                break
-        return stream._source.empty_batch()
 
     async def _next_slice(self, max_events: int, timeout_s: float, *, progress: bool) -> EventBatch[Handed]:
         """Poll once in the thread. If cancelled, leave the result (events or an error) for the next call."""
