@@ -12,7 +12,8 @@ from totalorder.subscriber.api.handler_host import AsyncHost
 from totalorder.subscriber.api.subscriber import Subscriber
 from totalorder.subscriber.batch import EventBatch
 from totalorder.subscriber.event import Event, Handed, Lost, position_of
-from totalorder.subscriber.handlers.policy import FailurePolicy, Retry
+from totalorder.subscriber.handlers.attempts import RunPlan
+from totalorder.subscriber.handlers.policy import Retry
 from totalorder.subscriber.handlers.run import run_handlers
 from totalorder.subscriber.position import Position
 from totalorder.subscriber.standby.forwarder import ForwardedCall, Forwarder, is_database
@@ -142,8 +143,8 @@ class AsyncSubscriber(AsyncStream[Subscriber[Handed], Handed]):
         """
         host = AsyncHost(self)
         with host.running():
-            plan = FailurePolicy(retry=retry, park=park)
-            await run_handlers(host, handler, plan, concurrency, keys, batch_size, signals=signals)
+            plan = RunPlan(handler, retry, park, concurrency, keys, batch_size)
+            await run_handlers(host, plan, signals=signals)
 
     async def _leftover(self) -> list[Event | Lost]:
         """Return the events that a cancelled poll has taken."""

@@ -28,9 +28,10 @@ from totalorder.subscriber.api.ordered_source import OrderedTopicSource
 from totalorder.subscriber.api.source import SubscriptionSource
 from totalorder.subscriber.batch import EventBatch
 from totalorder.subscriber.event import Event, Handed, Lost, event_label, position_of
+from totalorder.subscriber.handlers.attempts import RunPlan
 from totalorder.subscriber.handlers.host import Window, run_blocking
 from totalorder.subscriber.handlers.inherited import MarkedEventFilter
-from totalorder.subscriber.handlers.policy import FailurePolicy, Retry
+from totalorder.subscriber.handlers.policy import Retry
 from totalorder.subscriber.handlers.run import run_handlers
 from totalorder.subscriber.monitoring.metrics import Metrics
 from totalorder.subscriber.monitoring.monitor import Changed, Granted, Stalled
@@ -446,8 +447,8 @@ class Subscriber(Hostable[Handed]):
         """
         host = BlockingHost(self)
         with host.running():
-            plan = FailurePolicy(retry=retry, park=park)
-            run_blocking(run_handlers(host, handler, plan, concurrency, keys, batch_size, signals=signals))
+            plan = RunPlan(handler, retry, park, concurrency, keys, batch_size)
+            run_blocking(run_handlers(host, plan, signals=signals))
 
     def _rest(self, timeout_s: float) -> None:
         """Do the background work of `poll` without delivering events, until the timeout or `stop`."""

@@ -18,7 +18,8 @@ from typing import Any, NamedTuple, Protocol
 from totalorder.errors import AlreadyDone, Error, HandlerFailed, SettingsError, StoreUnavailable
 from totalorder.subscriber.event import Event, describe_error, event_label
 from totalorder.subscriber.handlers.host import Host, Item
-from totalorder.subscriber.handlers.policy import RULES, End, FailurePolicy, Kind, kind_of
+from totalorder.subscriber.handlers.keys import KeysOf
+from totalorder.subscriber.handlers.policy import RULES, End, Kind, Retry, kind_of
 from totalorder.subscriber.handlers.retries import Retries
 from totalorder.subscriber.monitoring.reporter import LOG
 from totalorder.subscriber.monitoring.tracing import TRACING_MODULE, handler_span
@@ -46,6 +47,18 @@ _REMEDIES = {
 }
 _OF_HANDLER = (Kind.EVENT, Kind.SCHEMA)
 """The kinds of failure that come from the handler's statements even at the commit."""
+
+
+@dataclass(frozen=True)
+class RunPlan:
+    """The arguments of `Subscriber.run` that its loops use."""
+
+    handler: Callable[..., object]
+    retry: Retry | None
+    park: str | None
+    concurrency: int | None
+    keys: KeysOf | None
+    batch_size: int | None
 
 
 class Recorder(Protocol):
@@ -95,11 +108,11 @@ class _History:
 class Attempts:
     """Makes the attempts of one call of `run`. Different events may be attempted at the same time."""
 
-    def __init__(self, host: Host, handler: Callable[..., object], plan: FailurePolicy, recorder: Recorder) -> None:
+    def __init__(self, host: Host, plan: RunPlan, recorder: Recorder) -> None:
         if host.store is not None:
-            _require_connection_argument(handler)
+            _require_connection_argument(plan.handler)
         self._host = host
-        self._handler = handler
+        self._handler = plan.handler
         self._plan = plan
         self._recorder = recorder
         self._store = host.store

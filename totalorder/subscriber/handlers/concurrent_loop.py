@@ -12,11 +12,10 @@ from typing import Any
 
 from totalorder.errors import Fenced
 from totalorder.subscriber.event import Event
-from totalorder.subscriber.handlers.attempts import Attempts
+from totalorder.subscriber.handlers.attempts import Attempts, RunPlan
 from totalorder.subscriber.handlers.feeder import Feeder
 from totalorder.subscriber.handlers.host import Host, Item
-from totalorder.subscriber.handlers.keys import KeyReader, KeysOf
-from totalorder.subscriber.handlers.policy import FailurePolicy
+from totalorder.subscriber.handlers.keys import KeyReader
 from totalorder.subscriber.handlers.scheduler import Scheduler
 from totalorder.subscriber.handlers.workers import Attempt, Status, Tasks, Threads, Workers
 from totalorder.subscriber.monitoring.reporter import LOG
@@ -32,23 +31,21 @@ _MIN_READY = 1_000
 class ConcurrentLoop:
     """One call of `run`."""
 
-    def __init__(
-        self, host: Host, handler: Callable[..., object], plan: FailurePolicy, concurrency: int, keys: KeysOf | None
-    ) -> None:
+    def __init__(self, host: Host, plan: RunPlan, concurrency: int) -> None:
         self._host = host
         self._journal = host.source.journal
         self._count = _worker_count(host, concurrency)
-        self._keys = KeyReader(keys)
+        self._keys = KeyReader(plan.keys)
         self._feeder = Feeder(host, plan.retry)
-        scheduler, attempt = self._new_work(handler, plan)
+        scheduler, attempt = self._new_work(plan)
         self._workers: Workers = (Tasks if host.is_async else Threads)(host, scheduler, attempt, self._count)
         self._has_one_writer = host.store is not None and self._count == 1
         """Whether the worker must pause so that the position can be written."""
         self._step_at = 0.0
 
-    def _new_work(self, handler: Callable[..., object], plan: FailurePolicy) -> tuple[Scheduler[Item], Attempt]:
+    def _new_work(self, plan: RunPlan) -> tuple[Scheduler[Item], Attempt]:
         """Return the scheduler, and the function with which a worker attempts one of its jobs."""
-        attempt = Attempts(self._host, handler, plan, self).attempt
+        attempt = Attempts(self._host, plan, self).attempt
         return Scheduler(), lambda job, worker: attempt(job.item, job.attempts, worker)
 
     async def run(self) -> None:

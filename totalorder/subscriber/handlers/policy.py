@@ -170,15 +170,3 @@ def decide(kind: Kind, failures: int, retry: Retry | None, *, can_park: bool, ji
     if can_park and rule.instead_of_parking is not None:
         return rule.instead_of_parking.wait_s(failures) or End.RAISE
     return End.PARK if rule.may_park and can_park else End.RAISE
-
-
-@dataclass(frozen=True, kw_only=True)
-class FailurePolicy:
-    """The arguments `retry` and `park` of `run`."""
-
-    retry: Retry | None = None
-    park: str | None = None
-
-    def __post_init__(self) -> None:
-        if self.retry is not None and not isinstance(self.retry, Retry):
-            raise SettingsError(f"retry is not a Retry: {self.retry!r}", remedy="Pass a totalorder.Retry, or omit it")

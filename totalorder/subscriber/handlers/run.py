@@ -1,10 +1,10 @@
 """The entry point of `run`: validates its arguments, and runs the loop that they select."""
 
-from collections.abc import Callable
 from contextlib import AsyncExitStack
 from functools import partial
 
 from totalorder.errors import SettingsError
+from totalorder.subscriber.handlers.attempts import RunPlan
 from totalorder.subscriber.handlers.batching.attempts import MAX_EVENTS
 from totalorder.subscriber.handlers.batching.concurrent_loop import ConcurrentBatchLoop
 from totalorder.subscriber.handlers.batching.loop import BatchLoop
@@ -12,7 +12,7 @@ from totalorder.subscriber.handlers.concurrent_loop import ConcurrentLoop
 from totalorder.subscriber.handlers.feeder import WINDOW_EVENTS
 from totalorder.subscriber.handlers.host import Host
 from totalorder.subscriber.handlers.keys import KeysOf
-from totalorder.subscriber.handlers.policy import FailurePolicy
+from totalorder.subscriber.handlers.policy import Retry
 from totalorder.subscriber.handlers.sequential_loop import SequentialLoop
 from totalorder.subscriber.handlers.signals import ended_by_signals
 from totalorder.subscriber.handlers.watch import HandlerWatch
@@ -23,29 +23,21 @@ from totalorder.subscriber.validation import check_count
 _WRAP = "If a decorator runs the handler to its end, call it from a plain function, and pass that"
 
 
-async def run_handlers(
-    host: Host,
-    handler: Callable[..., object],
-    plan: FailurePolicy,
-    concurrency: int | None,
-    keys: KeysOf | None,
-    batch_size: int | None,
-    *,
-    signals: bool,
-) -> None:
+async def run_handlers(host: Host, plan: RunPlan, *, signals: bool) -> None:
     """See `Subscriber.run`."""
-    check_handler_kind(handler, is_async=host.is_async)
-    _check(concurrency, keys)
-    _check_batch_size(batch_size, host)
+    if plan.retry is not None and not isinstance(plan.retry, Retry):
+        raise SettingsError(f"retry is not a Retry: {plan.retry!r}", remedy="Pass a totalorder.Retry, or omit it")
+    check_handler_kind(plan.handler, is_async=host.is_async)
+    _check(plan.concurrency, plan.keys)
+    _check_batch_size(plan.batch_size, host)
+
     loop: SequentialLoop | ConcurrentLoop
-    if concurrency is None and batch_size is not None:
-        loop = BatchLoop(host, handler, plan, batch_size)
-    elif concurrency is None:
-        loop = SequentialLoop(host, handler, plan)
-    elif batch_size is not None:
-        loop = ConcurrentBatchLoop(host, handler, plan, concurrency, keys, batch_size=batch_size)
+    if plan.concurrency is None:
+        loop = SequentialLoop(host, plan) if plan.batch_size is None else BatchLoop(host, plan, plan.batch_size)
+    elif plan.batch_size is None:
+        loop = ConcurrentLoop(host, plan, plan.concurrency)
     else:
-        loop = ConcurrentLoop(host, handler, plan, concurrency, keys)
+        loop = ConcurrentBatchLoop(host, plan, plan.concurrency, plan.batch_size)
 
     async with AsyncExitStack() as stack:
         if signals:

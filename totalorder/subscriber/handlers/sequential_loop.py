@@ -8,19 +8,18 @@ from types import CoroutineType
 from typing import Any
 
 from totalorder.subscriber.event import Event, event_label
-from totalorder.subscriber.handlers.attempts import Attempts, _Failure
+from totalorder.subscriber.handlers.attempts import Attempts, RunPlan, _Failure
 from totalorder.subscriber.handlers.host import Host, Item
-from totalorder.subscriber.handlers.policy import FailurePolicy
 from totalorder.subscriber.monitoring.tracing import TRACING_MODULE
 
 
 class SequentialLoop:
     """One call of `run`."""
 
-    def __init__(self, host: Host, handler: Callable[..., object], plan: FailurePolicy) -> None:
+    def __init__(self, host: Host, plan: RunPlan) -> None:
         self._host = host
-        self._attempts = Attempts(host, handler, plan, self)
-        self._handler = handler
+        self._attempts = Attempts(host, plan, self)
+        self._handler = plan.handler
         self._advance = host.advancer()
         self._current: Item | None = None
 

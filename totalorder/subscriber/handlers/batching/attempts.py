@@ -5,7 +5,7 @@ commit, and the event is then attempted alone. Only that attempt counts, because
 So retries, parking and errors are exactly those of a `run` without batches, and no event needs a savepoint.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, NamedTuple, Protocol
@@ -13,12 +13,12 @@ from typing import Any, NamedTuple, Protocol
 from totalorder.errors import StoreUnavailable
 from totalorder.subscriber.batch import bytes_of
 from totalorder.subscriber.event import Event, describe_error, event_label
-from totalorder.subscriber.handlers.attempts import Attempts, Recorder, _Failure, _History
+from totalorder.subscriber.handlers.attempts import Attempts, Recorder, RunPlan, _Failure, _History
 from totalorder.subscriber.handlers.batching.boundaries import Boundary, NotShared
 from totalorder.subscriber.handlers.batching.limit import BatchLimit
 from totalorder.subscriber.handlers.batching.stores import Boundaries
 from totalorder.subscriber.handlers.host import Host, Item
-from totalorder.subscriber.handlers.policy import RULES, FailurePolicy, Kind
+from totalorder.subscriber.handlers.policy import RULES, Kind
 from totalorder.subscriber.monitoring.reporter import LOG
 from totalorder.subscriber.positions.continuity import Continuity
 from totalorder.subscriber.positions.store import StoreConnections
@@ -76,10 +76,8 @@ class BatchAttempts(Attempts):
 
     _recorder: BatchRecorder
 
-    def __init__(
-        self, host: Host, handler: Callable[..., object], plan: FailurePolicy, recorder: BatchRecorder
-    ) -> None:
-        super().__init__(host, handler, plan, recorder)
+    def __init__(self, host: Host, plan: RunPlan, recorder: BatchRecorder) -> None:
+        super().__init__(host, plan, recorder)
         assert host.store is not None, "only a store has transactions"
         self._connections = host.store
         self._boundaries = Boundaries(host.source.clock)

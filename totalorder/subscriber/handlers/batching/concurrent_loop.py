@@ -1,14 +1,13 @@
 """The loop that implements `run` with `batch_size` and `concurrency`. Each transaction marks all of its events."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Any
 
+from totalorder.subscriber.handlers.attempts import RunPlan
 from totalorder.subscriber.handlers.batching.attempts import BatchAttempts
 from totalorder.subscriber.handlers.batching.scheduler import Batch, BatchScheduler
 from totalorder.subscriber.handlers.concurrent_loop import ConcurrentLoop
 from totalorder.subscriber.handlers.host import Host, Item
-from totalorder.subscriber.handlers.keys import KeysOf
-from totalorder.subscriber.handlers.policy import FailurePolicy
 from totalorder.subscriber.handlers.scheduler import Job, Scheduler
 from totalorder.subscriber.handlers.workers import Attempt
 
@@ -16,21 +15,12 @@ from totalorder.subscriber.handlers.workers import Attempt
 class ConcurrentBatchLoop(ConcurrentLoop):
     """One call of `run`."""
 
-    def __init__(
-        self,
-        host: Host,
-        handler: Callable[..., object],
-        plan: FailurePolicy,
-        concurrency: int,
-        keys: KeysOf | None,
-        *,
-        batch_size: int,
-    ) -> None:
+    def __init__(self, host: Host, plan: RunPlan, concurrency: int, batch_size: int) -> None:
         self._batch_size = batch_size
-        self._batches = BatchAttempts(host, handler, plan, self)
-        super().__init__(host, handler, plan, concurrency, keys)
+        self._batches = BatchAttempts(host, plan, self)
+        super().__init__(host, plan, concurrency)
 
-    def _new_work(self, handler: Callable[..., object], plan: FailurePolicy) -> tuple[Scheduler[Item], Attempt]:  # noqa: ARG002
+    def _new_work(self, plan: RunPlan) -> tuple[Scheduler[Item], Attempt]:  # noqa: ARG002
         return BatchScheduler(self._batch_size, self._count, self._batches.needs_own_transaction), self._attempt
 
     async def _attempt(self, job: Job[Item], worker: int) -> float | None:

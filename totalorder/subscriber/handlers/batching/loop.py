@@ -4,13 +4,13 @@ It takes the events that are waiting, and commits them in order, in as few trans
 position is written once for each transaction.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 from totalorder.subscriber.event import event_label
+from totalorder.subscriber.handlers.attempts import RunPlan
 from totalorder.subscriber.handlers.batching.attempts import MAX_S, BatchAttempts
 from totalorder.subscriber.handlers.host import Host, Item
-from totalorder.subscriber.handlers.policy import FailurePolicy
 from totalorder.subscriber.handlers.sequential_loop import SequentialLoop
 
 _PAUSED_S = 0.05
@@ -21,11 +21,11 @@ _BATCHES_AT_ONCE, _EVENTS_AT_ONCE = 5, 1_000
 class BatchLoop(SequentialLoop):
     """One call of `run`."""
 
-    def __init__(self, host: Host, handler: Callable[..., object], plan: FailurePolicy, batch_size: int) -> None:
+    def __init__(self, host: Host, plan: RunPlan, batch_size: int) -> None:
         self._host = host
         self._source = host.source
         self._journal = host.source.journal
-        self._attempts = self._batches = BatchAttempts(host, handler, plan, self)
+        self._attempts = self._batches = BatchAttempts(host, plan, self)
         self._batch_size = batch_size
         self._current: Item | None = None
         """The oldest event that was taken and is not finished."""
