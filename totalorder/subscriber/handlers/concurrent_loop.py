@@ -190,10 +190,14 @@ class ConcurrentLoop:
 
     async def record(self, connection: Any, event: Item, worker: int) -> None:
         """See Recorder."""
+        await self.record_batch(connection, (event,), worker)
+
+    async def record_batch(self, connection: Any, events: Sequence[Item], worker: int) -> None:
+        """Mark events in their handlers' transaction."""
         if hasattr(connection, "run_sync"):
-            await connection.run_sync(self.record_blocking, event, worker)
+            await connection.run_sync(self._mark, events, worker)
         else:
-            self.record_blocking(connection, event, worker)
+            self._mark(connection, events, worker)
 
     def record_blocking(self, connection: Any, event: Item, worker: int) -> None:
         """See Recorder. Safe in any thread."""

@@ -1,8 +1,5 @@
 """The loop that implements `run` with `batch_size` and `concurrency`. Each transaction marks all of its events."""
 
-from collections.abc import Sequence
-from typing import Any
-
 from totalorder.subscriber.handlers.attempts import RunPlan
 from totalorder.subscriber.handlers.batching.attempts import BatchAttempts
 from totalorder.subscriber.handlers.batching.scheduler import Batch, BatchScheduler
@@ -39,13 +36,6 @@ class ConcurrentBatchLoop(ConcurrentLoop):
         return f"the running batches ({running}) have ended" if running else ""
 
     # --- BatchRecorder ------------------------------------------------------------------------------------------------
-
-    async def record_batch(self, connection: Any, events: Sequence[Item], worker: int) -> None:
-        """See BatchRecorder."""
-        if hasattr(connection, "run_sync"):
-            await connection.run_sync(self._mark, events, worker)
-        else:
-            self._mark(connection, events, worker)
 
     def is_interrupted(self) -> bool:
         """See BatchRecorder."""
