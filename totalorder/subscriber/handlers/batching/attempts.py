@@ -16,7 +16,8 @@ from totalorder.subscriber.event import Event, describe_error, event_label
 from totalorder.subscriber.handlers.attempts import Attempts, Recorder, RunPlan, _Failure, _History
 from totalorder.subscriber.handlers.batching.boundaries import Boundary, NotShared
 from totalorder.subscriber.handlers.batching.limit import BatchLimit
-from totalorder.subscriber.handlers.batching.stores import Boundaries
+from totalorder.subscriber.handlers.batching.sql import Database
+from totalorder.subscriber.handlers.batching.stores import watching
 from totalorder.subscriber.handlers.host import Host, Item
 from totalorder.subscriber.handlers.policy import RULES, Kind
 from totalorder.subscriber.monitoring.reporter import LOG
@@ -80,7 +81,7 @@ class BatchAttempts(Attempts):
         super().__init__(host, plan, recorder)
         assert host.store is not None, "only a store has transactions"
         self._connections = host.store
-        self._boundaries = Boundaries(host.source.clock)
+        self._database = Database(host.source.clock)
         self._limit = BatchLimit(MAX_EVENTS)
         self._suspects: set[int] = set()
         """The events that have failed in a batch, by delivery number."""
@@ -153,7 +154,7 @@ class BatchAttempts(Attempts):
         with store.wrapping_errors("start a transaction"):
             connection, continuity = await self._result(store.transaction(is_async=self._is_async))
         try:
-            with self._boundaries.watching(connection) as boundary:
+            with watching(self._database, connection) as boundary:
                 failure = await self._handle(events, connection, continuity, boundary, progress)
             if failure is not None:
                 return failure

@@ -42,17 +42,9 @@ class Boundary:
         raise NotShared
 
 
-class Reasons:
-    """Logs each reason for ending batches early once, because the application may expect more throughput."""
-
-    def __init__(self) -> None:
-        self._logged: set[str] = set()
-
-    def report(self, reason: str) -> None:
-        """Log the reason if it is new."""
-        if reason not in self._logged:
-            self._logged.add(reason)
-            LOG.info("a batch ends early, so that the result is the same as without batch_size: %s", reason)
+def log_early_end(reason: str) -> None:
+    """Log a reason for ending batches early, because the application may expect more throughput."""
+    LOG.info("a batch ends early, so that the result is the same as without batch_size: %s", reason)
 
 
 @contextmanager

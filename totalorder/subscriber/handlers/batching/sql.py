@@ -7,9 +7,10 @@ database has deferred constraints.
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
+from functools import cache
 from typing import Any
 
-from totalorder.subscriber.handlers.batching.boundaries import Boundary
+from totalorder.subscriber.handlers.batching.boundaries import Boundary, log_early_end
 from totalorder.subscriber.handlers.batching.catalog import Catalog, read_catalog
 from totalorder.subscriber.handlers.batching.statements import Effect, effect_of
 
@@ -22,9 +23,9 @@ _MAX_SUBTRANSACTIONS = 48
 class Database:
     """What the batches of one call of `run` know about the database. Any thread may replace the catalog."""
 
-    def __init__(self, clock: Callable[[], float], report: Callable[[str], None]) -> None:
+    def __init__(self, clock: Callable[[], float]) -> None:
         self.clock = clock
-        self.report = report
+        self.report = cache(log_early_end)  # each reason is logged once
         self.catalog = Catalog()
         self.expires_at = -math.inf
 
