@@ -92,7 +92,7 @@ class Shop(LiveSimulation):
             for number in marked:
                 service._source.marks.set_workers(1)
                 with self.transaction() as connection:
-                    service._source.marks.write(connection, self.events[number], 0)
+                    service._source.marks.write_all(connection, [self.events[number]], 0)
 
     def fail_at(self, bad, *, of, **settings):
         def handler(event, *_):

@@ -10,6 +10,7 @@ for the transactions that are committing and makes all later ones fail, so the m
 import sys
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
+from itertools import batched
 from typing import Any
 
 from totalorder.errors import USE_STANDBY, AlreadyDone, Fenced, StoreUnavailable
@@ -169,18 +170,17 @@ class Marks:
 
     def set_workers(self, count: int) -> None:
         """Create the rows of `count` workers, and delete any others. It creates the table if that is missing."""
-        store = self._store
-        with store._wrapping_errors("prepare for concurrent handlers", _NOT_READY):
-            require_marks_version(store)
-            store._create_table(MARKS_TABLE, _CREATE)
-            with store._own(waits=True) as execute:
-                self._dismiss_workers(execute)
-                for worker in range(count):
-                    execute(_INSERT, {**self._values, "mark": f"{WORKER}{worker}"})
+        with self._store._wrapping_errors("prepare for concurrent handlers", _NOT_READY):
+            self._replace_workers([f"{WORKER}{worker}" for worker in range(count)])
 
-    def write(self, connection: Any, event: Event | Lost, worker: int) -> None:
-        """Mark one event. See `write_all`."""
-        self.write_all(connection, (event,), worker)
+    def _replace_workers(self, marks: list[str]) -> None:
+        """Delete the workers' rows and insert these marks, in one transaction."""
+        require_marks_version(self._store)
+        self._store._create_table(MARKS_TABLE, _CREATE)
+        with self._store._own(waits=True) as execute:
+            self._dismiss_workers(execute)
+            for mark in marks:
+                execute(_INSERT, {**self._values, "mark": mark})
 
     def write_all(self, connection: Any, events: Sequence[Event | Lost], worker: int) -> None:
         """Mark events in a transaction, which must roll back if this raises. Safe in any thread.
@@ -219,13 +219,8 @@ class Marks:
 
     def add(self, mark: str) -> None:
         """Commit a mark without a handler, so that the next process skips its event. The id's row must be claimed."""
-        store = self._store
-        with store._wrapping_errors("mark an event", _NOT_MARKED):
-            require_marks_version(store)
-            store._create_table(MARKS_TABLE, _CREATE)
-            with store._own(waits=True) as execute:
-                self._dismiss_workers(execute)
-                execute(_INSERT, {**self._values, "mark": mark})
+        with self._store._wrapping_errors("mark an event", _NOT_MARKED):
+            self._replace_workers([mark])
 
     def note_parking(self, event: Event | Lost) -> str:
         """Commit a mark that says that the event is about to be parked, and return it."""
@@ -262,11 +257,10 @@ class Marks:
             self._delete(self._store._within(connection), marks)
 
     def _delete(self, execute: Execute, marks: Collection[str]) -> None:
-        listed = list(marks)
         if self._store._is_postgresql:
-            for start in range(0, len(listed), _LINES_AT_ONCE):
-                execute(_DELETE_LINES, {**self._values, "marks": "\n".join(listed[start : start + _LINES_AT_ONCE])})
+            for lines in batched(marks, _LINES_AT_ONCE, strict=False):
+                execute(_DELETE_LINES, {**self._values, "marks": "\n".join(lines)})
             return
-        for start in range(0, len(listed), _AT_ONCE):
-            some = {f"m{at}": mark for at, mark in enumerate(listed[start : start + _AT_ONCE])}
+        for chunk in batched(marks, _AT_ONCE, strict=False):
+            some = {f"m{at}": mark for at, mark in enumerate(chunk)}
             execute(f"{_DELETE} AND mark IN (:{', :'.join(some)})", self._values | some)

@@ -177,7 +177,7 @@ def test_marks_from_the_lost_history_hide_no_new_record(domain, tmp_path):
     events = drain(consumer.stream)
     with closing(sqlite3.connect(consumer.path)) as connection, connection:
         for event in events[1:]:
-            marks.write(connection, event, 0)
+            marks.write_all(connection, [event], 0)
     domain.restore(backup)
     new = domain.stamp(20)
 
