@@ -2,13 +2,13 @@
 
 import threading
 from collections.abc import Iterator
-from contextlib import AbstractAsyncContextManager, contextmanager, suppress
+from contextlib import AbstractAsyncContextManager, contextmanager, nullcontext, suppress
 from typing import Any
 
 from totalorder.common.extras import missing_extra
 from totalorder.errors import SettingsError
 from totalorder.subscriber.positions.sql_version import check_version
-from totalorder.subscriber.positions.store import PLACE_CHARS, Execute, PositionStore, Transaction
+from totalorder.subscriber.positions.store import CREATE_TABLE, PLACE_CHARS, Execute, PositionStore, Transaction
 from totalorder.subscriber.refusals import combination_error
 
 try:
@@ -24,16 +24,6 @@ _WAIT_MS = 5_000
 _OWN_CONNECTIONS = 2
 """The store's own connection, and that of the polling thread."""
 _TABLE = "totalorder_positions"
-_CREATE = f"""
-CREATE TABLE {_TABLE} (
-    domain VARCHAR(200) NOT NULL,
-    subscriber VARCHAR(255) NOT NULL,
-    place VARCHAR({PLACE_CHARS}) NOT NULL,
-    generation BIGINT NOT NULL,
-    nonce VARCHAR(64) NOT NULL,
-    PRIMARY KEY (domain, subscriber)
-)
-"""
 _FIND_TABLE = {
     "postgresql": "SELECT 1 WHERE to_regclass(:name) IS NOT NULL",
     "sqlite": "SELECT 1 FROM sqlite_master WHERE name = :name",
@@ -150,13 +140,11 @@ class DjangoPositions(PositionStore):
                 f"Django's database {self._alias!r} is in memory",
                 remedy='Use a file, so that positions survive a restart. For tests, set "TEST": {"NAME": FILE}',
             )
-        self._create_table(_TABLE, _CREATE)
+        self._create_table(_TABLE, CREATE_TABLE.format(PLACE_CHARS))
         check_version(self)
 
     def _has_table(self, name: str, connection: Any = None) -> bool:
-        if connection is not None:
-            return bool(executing(connection)(_FIND_TABLE[self._vendor], {"name": name})[1])
-        with self._own(waits=True) as execute:
+        with self._own(waits=True) if connection is None else nullcontext(executing(connection)) as execute:
             return bool(execute(_FIND_TABLE[self._vendor], {"name": name})[1])
 
     def _place_chars(self) -> int | None:

@@ -13,12 +13,10 @@ from django.db import transaction
 from totalorder.subscriber.monitoring.reporter import LOG
 from totalorder.subscriber.positions.continuity import Continuity, Fate, PostgresqlContinuity, SqliteContinuity
 from totalorder.subscriber.positions.failures import keep_statement
-from totalorder.subscriber.positions.store import Execute
+from totalorder.subscriber.positions.store import LOCK_SQLITE, Execute
 from totalorder.subscriber.redaction import redacted
 
 _PARAMETER = re.compile(r"(?<![:\w]):(\w+)")
-_LOCK_SQLITE = "UPDATE totalorder_positions SET nonce = nonce WHERE 0"
-"""Waits for the write lock. A transaction that has read first would fail at once if another one has that lock."""
 _IN_TRANSACTION, _IN_ERROR = 2, 3
 """Two values of libpq's transaction status."""
 UNKNOWN_STATEMENT = "unknown"
@@ -189,7 +187,7 @@ class DjangoTransaction:
         query = partial(_query, connection)
         continuity: _Marked
         if connection.vendor == "sqlite":
-            executing(connection)(_LOCK_SQLITE, {})
+            executing(connection)(LOCK_SQLITE, {})
             continuity = _OnSqlite(self._is_held, query, connection.connection)
         else:
             continuity = _OnPostgresql(self._is_held, query, connection.connection)

@@ -26,9 +26,8 @@ from totalorder.subscriber.positions.continuity import (
 )
 from totalorder.subscriber.positions.failures import keep_statement
 from totalorder.subscriber.positions.sqlalchemy_pools import ConnectionFailed
+from totalorder.subscriber.positions.store import LOCK_SQLITE
 
-_LOCK_SQLITE = "UPDATE totalorder_positions SET nonce = nonce WHERE 0"
-"""Waits for the write lock. A transaction that has read first would fail at once if another one has that lock."""
 MYSQL_DIALECTS = ("mysql", "mariadb")
 _EXECUTIONS = ("do_execute", "do_executemany", "do_execute_no_params")
 _LISTENING = threading.Lock()
@@ -117,7 +116,7 @@ class HandlerConnection(Connection):
         require_transaction(self)
 
         if (sqlite := _sqlite_driver(self)) is not None:
-            self.exec_driver_sql(_LOCK_SQLITE)
+            self.exec_driver_sql(LOCK_SQLITE)
             self.continuity = SqliteContinuity(lambda: transaction.is_valid, self._query, sqlite)
         elif self.dialect.name == "postgresql":
             self.is_checked = True

@@ -10,18 +10,7 @@ from totalorder.errors import SettingsError
 from totalorder.subscriber.positions.continuity import SqliteContinuity
 from totalorder.subscriber.positions.sql_version import check_version
 from totalorder.subscriber.positions.sqlite_connections import WAIT_S, SqliteConnections
-from totalorder.subscriber.positions.store import Execute, PositionStore, Transaction
-
-_CREATE = """
-CREATE TABLE IF NOT EXISTS totalorder_positions (
-    domain VARCHAR(200) NOT NULL,
-    subscriber VARCHAR(255) NOT NULL,
-    place VARCHAR(300) NOT NULL,
-    generation BIGINT NOT NULL,
-    nonce VARCHAR(64) NOT NULL,
-    PRIMARY KEY (domain, subscriber)
-)
-"""
+from totalorder.subscriber.positions.store import CREATE_TABLE, MIN_PLACE_CHARS, Execute, PositionStore, Transaction
 
 
 class SqlitePositions(PositionStore):
@@ -70,7 +59,7 @@ class SqlitePositions(PositionStore):
 
     def _prepare(self) -> None:
         with self._own(waits=True) as execute:
-            execute(_CREATE, {})
+            execute(CREATE_TABLE.format(MIN_PLACE_CHARS), {})
         check_version(self)
 
     def _has_table(self, name: str, connection: Any = None) -> bool:

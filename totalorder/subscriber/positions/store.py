@@ -92,6 +92,17 @@ class Transaction(NamedTuple):
     continuity: Continuity
 
 
+CREATE_TABLE = """
+CREATE TABLE IF NOT EXISTS totalorder_positions (
+    domain VARCHAR(200) NOT NULL,
+    subscriber VARCHAR(255) NOT NULL,
+    place VARCHAR({}) NOT NULL,
+    generation BIGINT NOT NULL,
+    nonce VARCHAR(64) NOT NULL,
+    PRIMARY KEY (domain, subscriber)
+)
+"""
+"""For SQLite and PostgreSQL. Format it with the width of `place`."""
 _READ = """
 SELECT place, generation, nonce FROM totalorder_positions WHERE domain = :domain AND subscriber = :id
 """
@@ -116,6 +127,8 @@ _REPAIR = """
 UPDATE totalorder_positions SET place = :place, nonce = :noted
 WHERE domain = :domain AND subscriber = :id AND place = :before AND generation = :generation
 """
+LOCK_SQLITE = "UPDATE totalorder_positions SET nonce = nonce WHERE 0"
+"""Waits for the write lock. A transaction that has read first would fail at once if another one has that lock."""
 MARKS_TABLE = "totalorder_marks"
 _MARKS = f"FROM {MARKS_TABLE} WHERE domain = :domain AND subscriber = :id"
 
