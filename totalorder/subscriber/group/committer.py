@@ -4,7 +4,6 @@ It commits only what a saved position says. A commit therefore never passes an u
 waits for the group nor does any work for it.
 """
 
-import logging
 import threading
 import time
 from collections.abc import Callable
@@ -26,9 +25,9 @@ from totalorder.subscriber.group.offsets import (
     metadata_of,
     of_other_ids,
 )
+from totalorder.subscriber.monitoring.reporter import LOG
 from totalorder.subscriber.options import Options
 
-_LOG = logging.getLogger("totalorder.subscriber")
 COMMIT_S = 5.0
 """The interval between commits."""
 WATCH_S = 1.0
@@ -111,7 +110,7 @@ class GroupCommitter:
         self._thread.join(_CLOSE_S)
         self._cancelled.set()
         if commits and self._thread.is_alive():
-            _LOG.warning("the last commit to consumer group %r timed out, so its offsets are too low", self._name)
+            LOG.warning("the last commit to consumer group %r timed out, so its offsets are too low", self._name)
 
     def _run(self) -> None:
         with closing(self._client):
@@ -137,7 +136,7 @@ class GroupCommitter:
     def _report(self, problem: str) -> None:
         if (problem != self._problem or time.monotonic() >= self._warn_at) and not self._cancelled.is_set():
             self._problem, self._warn_at = problem, time.monotonic() + _WARN_S
-            _LOG.warning("subscriber %r cannot commit to consumer group %r: %s", self._id, self._name, problem)
+            LOG.warning("subscriber %r cannot commit to consumer group %r: %s", self._id, self._name, problem)
 
     def _commit(self, saved: SavedPosition) -> None:
         """Commit every partition, so that no offset expires and no consumer falls back to `auto.offset.reset`."""
@@ -173,7 +172,7 @@ class GroupCommitter:
         self._on_commit(self._name)
         if self._problem:
             self._problem = ""
-            _LOG.info("subscriber %r commits to consumer group %r again", self._id, self._name)
+            LOG.info("subscriber %r commits to consumer group %r again", self._id, self._name)
 
     def _after_markers(self, offsets: Offsets) -> dict[Source, int]:
         """Advance offsets past transaction markers and aborted records, which would count as lag."""
@@ -188,7 +187,7 @@ class GroupCommitter:
         moved = {at: offset for at, offset in found.items() if offset not in (offsets[at], self._expected.get(at))}
         if moved:
             self._expected |= moved
-            _LOG.warning(
+            LOG.warning(
                 "subscriber %r overwrites offsets that another client has set in consumer group %r: %s. It continues "
                 "from its own position. To move that, stop it and run `totalorder subscriptions reset`",
                 *(self._id, self._name, listed({at: f"from {moved[at]} to {offsets[at]}" for at in moved})),

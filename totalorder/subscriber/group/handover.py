@@ -1,6 +1,5 @@
 """Reads what a consumer group has committed, once its consumers have left, and checks that a start can use it."""
 
-import logging
 import time
 from collections.abc import Collection, Mapping
 from contextlib import suppress
@@ -26,9 +25,9 @@ from totalorder.subscriber.group.offsets import (
     of_other_ids,
     reset_command,
 )
+from totalorder.subscriber.monitoring.reporter import LOG
 from totalorder.subscriber.options import Options
 
-_LOG = logging.getLogger("totalorder.subscriber")
 _POLL_S = 0.2
 _WARN_S = 60.0
 _SIMILAR = 0.75
@@ -79,7 +78,7 @@ class Handover:
                 self._note_ends(topics)
             if time.monotonic() >= warn_at:
                 warn_at = time.monotonic() + _WARN_S
-                _LOG.warning(
+                LOG.warning(
                     "subscriber %r waits until consumer group %r has no members. Stop the group's consumers",
                     *(options.id, self.name),
                 )
@@ -104,7 +103,7 @@ class Handover:
                 raise SubscriptionEnded(f"Stopped while consumer group {self.name!r} still had an open transaction")
             if time.monotonic() >= warn_at:
                 warn_at = time.monotonic() + _WARN_S
-                _LOG.warning(
+                LOG.warning(
                     "subscriber %r waits for an open transaction that commits offsets of consumer group %r: %s. Kafka "
                     "aborts it after its producer's transaction.timeout.ms",
                     *(self._options.id, self.name, listed(dict.fromkeys(pending, ""))),
@@ -123,7 +122,7 @@ class Handover:
         self._check_starts(offsets, logs)
 
         if uncommitted := [source for source, log in logs.items() if log and source not in offsets]:
-            _LOG.warning(
+            LOG.warning(
                 "consumer group %r has no offset for %s, so initial=%s applies there",
                 *(self.name, listed(dict.fromkeys(uncommitted, "")), self._options.initial),
             )
@@ -161,7 +160,7 @@ class Handover:
         if self._options.on_lost != "skip":
             remedy = 'To start at the oldest remaining records, run once with on_lost="skip" (--on-lost skip)'
             raise EventsLost(what, remedy=remedy, gone=gone)
-        _LOG.warning("%s", what)
+        LOG.warning("%s", what)
 
     # --- an id with a position ----------------------------------------------------------------------------------------
 
@@ -169,7 +168,7 @@ class Handover:
         """Return the offsets that others have committed beyond the saved position."""
         commits = self._commits(topics)
         if not any(topic in topics for topic, _ in commits):
-            _LOG.warning(
+            LOG.warning(
                 "consumer group %r has no offsets in the topics of subscriber %r, so they may have expired. It "
                 "continues from its own position, and repeats any events that the group has handled since it stopped",
                 *(self.name, saved.id),
@@ -188,7 +187,7 @@ class Handover:
             self._client.commit(self.name, commits_of(self._options.domain, self._options.id, offsets))
 
         if moved := {at: f"from {offset} to {offsets[at]}" for at, offset in former.items() if offset != offsets[at]}:
-            _LOG.warning(
+            LOG.warning(
                 "subscriber %r has moved consumer group %r to its new position: %s",
                 *(self._options.id, self.name, listed(moved)),
             )

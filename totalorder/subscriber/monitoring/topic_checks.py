@@ -1,6 +1,5 @@
 """Warns about topics that may never deliver an event, because a mistyped topic looks like an idle one."""
 
-import logging
 import math
 from collections import deque
 from collections.abc import Callable, Collection, Sequence
@@ -13,8 +12,8 @@ from totalorder.sequencer.wire.control import Answer, Grant, Retired
 from totalorder.sequencer.wire.names import DomainTopics, stamps_partition
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.subscriber.delivery.waits import Wait
+from totalorder.subscriber.monitoring.reporter import LOG
 
-_LOG = logging.getLogger("totalorder.subscriber")
 _MAX_SHOWN = 10
 """The maximum number of topics in one round of warnings or metadata requests."""
 _REQUEST_EACH_S = 30.0
@@ -36,7 +35,7 @@ def warn_of_unseen(
     topics = set(topics) - {DomainTopics(domain=domain).services}  # It exists only once the domain has a service.
     if grant.topic_by != "topic":
         for name in [name for name in sorted(topics) if not grant.clock[name]][:_MAX_SHOWN]:
-            _LOG.warning(
+            LOG.warning(
                 'no event of topic "%s" in domain %s so far: waiting for the first one %s', name, domain, _EXACT
             )
         return
@@ -48,20 +47,20 @@ def warn_of_unseen(
 
     absent, present = _missing_and_present(doubtful, transport)
     for name in absent:
-        _LOG.warning(_ABSENT, name)
+        LOG.warning(_ABSENT, name)
 
     held = {at.topic for at, end in transport.end_offsets(present).items() if end} if present else set()
     for name in sorted(held)[:_MAX_SHOWN]:
         if grant.clock[name]:  # It was retired, or recreated and has not been admitted.
-            _LOG.warning(_UNREAD, domain, name)
+            LOG.warning(_UNREAD, domain, name)
             continue
-        _LOG.warning(
+        LOG.warning(
             'Kafka topic "%s" has events, but domain %s has stamped none: check that its sequencer reads the topic',
             name,
             domain,
         )
     if more := sorted(held)[_MAX_SHOWN:]:
-        _LOG.warning("domain %s does not seem to read these Kafka topics either: %s", domain, _quoted(more))
+        LOG.warning("domain %s does not seem to read these Kafka topics either: %s", domain, _quoted(more))
 
 
 def warn_of_unread(topics: Collection[str], listed: DomainTopicList, transport: Transport) -> bool:
@@ -75,18 +74,18 @@ def warn_of_unread(topics: Collection[str], listed: DomainTopicList, transport: 
     unread = sorted(set(topics) - read.names - {optional}) if read.topic_by in (None, "topic") else []
     for name in unread[:_MAX_SHOWN]:
         if transport.partitions(name):
-            _LOG.warning(_UNREAD, listed.domain, name)
+            LOG.warning(_UNREAD, listed.domain, name)
         else:
-            _LOG.warning(_ABSENT, name)
+            LOG.warning(_ABSENT, name)
     if more := unread[_MAX_SHOWN:]:
-        _LOG.warning("domain %s does not read these topics either: %s", listed.domain, _quoted(more))
+        LOG.warning("domain %s does not read these topics either: %s", listed.domain, _quoted(more))
     return True
 
 
 def warn_of_retired(answer: Answer, is_wanted: Callable[[str], bool], domain: str) -> None:
     """Log a warning if the response retires a Kafka topic that `is_wanted`."""
     if isinstance(answer, Retired) and is_wanted(answer.topic):
-        _LOG.warning(
+        LOG.warning(
             'domain %s retired Kafka topic "%s" (id %s) at g %d: its later events will not be delivered, unless the '
             "sequencer admits a new topic with that name",
             domain,

@@ -1,6 +1,5 @@
 """A position store in a Kafka topic, for applications that consume, transform and produce exactly once."""
 
-import logging
 import threading
 from array import array
 from collections.abc import Callable, Mapping, Sequence
@@ -15,6 +14,7 @@ from totalorder.kafka.producing.rows import ANY_PARTITION
 from totalorder.kafka.producing.state import State, StateWriter
 from totalorder.kafka.producing.writer import MAX_ATTEMPTS, TransactionLost
 from totalorder.sequencer.wire.names import FEDERATION_PREFIX
+from totalorder.subscriber.monitoring.reporter import LOG
 from totalorder.subscriber.position import Position
 from totalorder.subscriber.positions import store
 from totalorder.subscriber.positions.continuity import Continuity
@@ -23,7 +23,6 @@ from totalorder.subscriber.positions.store import Execute, Holder, PositionRow, 
 
 _FIELDS = {"domain": str, "id": str, "position": str, "generation": int, "nonce": str}
 _TOPIC_IDS = "ordered_topics"
-_LOG = logging.getLogger("totalorder.subscriber")
 _MAX_KEPT_BYTES = 64 << 20
 """A transaction keeps its records up to this size, to repeat them if it expires."""
 
@@ -308,7 +307,7 @@ class KafkaPositions(PositionStore):
                 if (found := read()) != self._row and (row is None or found != row):
                     self._writer.give_up(lost)
                     raise lost
-            _LOG.warning("%s has a new producer, because a transaction had failed or expired, or its id had", self)
+            LOG.warning("%s has a new producer, because a transaction had failed or expired, or its id had", self)
             return found != self._row
 
     def _recover_from_abort(self) -> None:

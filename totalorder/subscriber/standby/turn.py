@@ -1,6 +1,5 @@
 """Waits until this process is the active one of its id, and then keeps that role."""
 
-import logging
 import threading
 import time
 from collections.abc import Callable
@@ -10,6 +9,7 @@ from totalorder.errors import BrokerUnavailable, Error, SequencerUnavailable, Se
 from totalorder.kafka.transport import Partition, Transport
 from totalorder.sequencer.wire.names import DomainTopics, stamps_partition
 from totalorder.subscriber.cancellation import is_cancelled
+from totalorder.subscriber.monitoring.reporter import LOG
 from totalorder.subscriber.options import Options
 from totalorder.subscriber.standby.channel import Receiver, Sender
 from totalorder.subscriber.standby.election import (
@@ -26,7 +26,6 @@ from totalorder.subscriber.standby.forwarder import check_forwarding, is_databas
 from totalorder.subscriber.standby.responder import OpenCall, Responder
 from totalorder.subscriber.standby.same_database import read_row
 
-_LOG = logging.getLogger("totalorder.subscriber")
 _POLL_S = 0.2
 _FEW_RECORDS = 100
 _SEND_S = 2.0
@@ -127,9 +126,9 @@ class Turn:
                 self._read_to(self._transport.send(self._partition, self._key, encode_notice(claim)) + 1)
             elif not is_logged and election.active is not None:
                 is_logged = True
-                _LOG.info("%s is a standby: it waits until the active process stops", self._who)
+                LOG.info("%s is a standby: it waits until the active process stops", self._who)
 
-        _LOG.info("%s is the active process, in term %d", self._who, election.term)
+        LOG.info("%s is the active process, in term %d", self._who, election.term)
 
     def _end_offset(self) -> int:
         return self._transport.end_offsets([self._partition])[self._partition]
@@ -163,7 +162,7 @@ class Turn:
                 self._write("heartbeat")
             self._write("release")
         except Error as error:
-            _LOG.warning("%s cannot write heartbeats, so a standby will take over: %s", self._who, error)
+            LOG.warning("%s cannot write heartbeats, so a standby will take over: %s", self._who, error)
         finally:
             self._transport.close()
 
