@@ -41,7 +41,7 @@ class OrderedTopicSource(DomainSubscriptionSource):
 
     def _check(self, options: Options) -> None:
         super()._check(options)
-        self._export = export_options(options)
+        export_options(options)
         self._order = OrderedGuard(options)
 
     def _start_session(self, choice: TopicFilter) -> None:
@@ -60,7 +60,7 @@ class OrderedTopicSource(DomainSubscriptionSource):
         return True
 
     def _new_tracker(self) -> ExportTracker:
-        return ExportTracker(self.session, self._live, self.options, self._last_returned, self._export)
+        return ExportTracker(self.session, self._live, self.options, self._last_returned)
 
     def choose(self, topics: Iterable[str] | None, pattern: str | None) -> TopicFilter:
         """See SubscriptionSource."""

@@ -75,17 +75,13 @@ class ExportRequester(Requester):
 
 
 class ExportTracker(SubscriptionTracker):
-    """Holds each request back until the export has responded. `export` is the result of `export_options`."""
+    """Holds each request back until the export has responded."""
 
     def __init__(
-        self,
-        session: Session,
-        live: LiveSubscription | None,
-        options: Options,
-        returned: Callable[[], int],
-        export: Options,
+        self, session: Session, live: LiveSubscription | None, options: Options, returned: Callable[[], int]
     ) -> None:
         super().__init__(session, live, options, returned)
+        export = export_options(options)
         self._export_id = export.id
         self._requester = ExportRequester(export, EXPORT_DIGEST)
         self._waiters: dict[Request, Waiter] = {}
