@@ -96,8 +96,7 @@ def check_start_point(start: object, origin: Position, *, now_ms: int, name: str
 
 def ms_of(time: datetime | Published) -> int:
     """Convert a time to milliseconds since the Unix epoch."""
-    if isinstance(
-        time, Published
-    ):  # it rounds down, as timestamps do, or a start could miss an event of that millisecond
+    if isinstance(time, Published):
+        # It rounds down, as timestamps do, or a start could miss an event of that millisecond.
         return (time.time - datetime.fromtimestamp(0, UTC)) // timedelta(milliseconds=1)
     return round(time.timestamp() * 1000)

@@ -109,11 +109,6 @@ def finished(saved: SavedPosition) -> dict[Source, int]:
     return highest(saved.position.sources, saved.finished or {}, saved.group.handled if saved.group else {})
 
 
-def label(source: Source) -> str:
-    """Name a partition in a message."""
-    return f"{source.topic}[{source.partition}]"
-
-
 def listed(texts: Mapping[Source, object]) -> str:
     """Name some partitions in a message, each followed by its text."""
-    return few([f"{label(source)} {text}".rstrip() for source, text in sorted(texts.items())], _MAX_NAMED)
+    return few([f"{at.topic}[{at.partition}] {text}".rstrip() for at, text in sorted(texts.items())], _MAX_NAMED)
