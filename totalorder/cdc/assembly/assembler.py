@@ -30,8 +30,9 @@ from totalorder.cdc.assembly.records import (
     record_id,
     topic_of,
 )
-from totalorder.cdc.assembly.rows import MOVES, PARTIAL, Disk, identity, unique
+from totalorder.cdc.assembly.rows import MOVES, PARTIAL, identity, unique
 from totalorder.cdc.assembly.snapshot import CLOCK_SKEW_MS, Scan, Snapshot
+from totalorder.cdc.assembly.spill import Spill
 from totalorder.cdc.changes import Transaction
 from totalorder.cdc.errors import UnsupportedRecord
 from totalorder.errors import Error
@@ -74,7 +75,7 @@ class Assembler:
         tables: Mapping[str, Sequence[str] | Choice],
         marks: Mapping[str, int],
         *,
-        disk: Disk,
+        disk: Spill,
         partitions: Callable[[str], int],
         max_memory_bytes: int = MAX_MEMORY_BYTES,
         skip: Collection[str] = (),

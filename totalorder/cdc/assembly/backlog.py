@@ -5,7 +5,7 @@ from collections.abc import Iterable, Mapping
 from itertools import chain
 
 from totalorder.cdc.assembly.pending import Held
-from totalorder.cdc.assembly.rows import Disk
+from totalorder.cdc.assembly.spill import Spill
 from totalorder.cdc.errors import RESYNC
 from totalorder.errors import LimitExceeded
 from totalorder.subscriber.batch import bytes_of
@@ -38,7 +38,7 @@ class Events(Held):
         self._parts: list[Iterable[Event]] = []
         self.total = self.total_bytes = 0
 
-    def spill(self, disk: Disk) -> None:
+    def spill(self, disk: Spill) -> None:
         """See Rows."""
         if self.events:
             self._parts.append(disk.write(self.events, self.size))
@@ -60,7 +60,7 @@ class Backlog:
         size: The estimated bytes of the rows and events in memory.
     """
 
-    def __init__(self, marks: Mapping[str, int], disk: Disk, max_bytes: int) -> None:
+    def __init__(self, marks: Mapping[str, int], disk: Spill, max_bytes: int) -> None:
         self.last: Event | None = None
         self.held: OrderedDict[Held, None] = OrderedDict()
         self.queue: deque[Held] = deque()

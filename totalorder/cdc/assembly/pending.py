@@ -8,7 +8,6 @@ from totalorder.cdc.assembly.rows import (
     RUN,
     SENT_MS,
     TABLE,
-    Disk,
     Row,
     Rows,
     distinct,
@@ -18,6 +17,7 @@ from totalorder.cdc.assembly.rows import (
     order_of,
     with_key_change,
 )
+from totalorder.cdc.assembly.spill import Spill
 from totalorder.subscriber.event import Event
 
 _APPEND_SKEW_MS = 5_000
@@ -101,7 +101,7 @@ class Pending(Held):
         """Return the number of copies per table, without reading the disk."""
         return Counter(row[TABLE] for row in self.recent) + Counter(self._on_disk)
 
-    def spill(self, disk: Disk) -> None:
+    def spill(self, disk: Spill) -> None:
         """See Rows."""
         if self.recent:
             self._on_disk = self.copies()

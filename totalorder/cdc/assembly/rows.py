@@ -4,8 +4,9 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from heapq import merge
 from itertools import chain
 from operator import itemgetter
-from typing import Any, Protocol
+from typing import Any
 
+from totalorder.cdc.assembly.spill import Spill
 from totalorder.cdc.changes import Change
 
 Row = tuple[Any, ...]
@@ -17,14 +18,6 @@ TABLE, OP, KEY, BEFORE, AFTER, SCHEMA, ORDER, NUMBER, SENT_MS, RUN, FLAGS, RECOR
 MOVES, PARTIAL = 1, 2
 """Flags: the row is half of a key change, or a large value is missing from it."""
 order_of = itemgetter(ORDER)
-
-
-class Disk(Protocol):
-    """Where items go that do not fit in memory."""
-
-    def write(self, items: Sequence[Any], size: int) -> Iterable[Any]:
-        """Store items that take about `size` bytes of memory. The result can be iterated repeatedly."""
-        ...
 
 
 class Rows:
@@ -46,7 +39,7 @@ class Rows:
     def __len__(self) -> int:
         return len(self.recent) + self._spilled
 
-    def spill(self, disk: Disk) -> None:
+    def spill(self, disk: Spill) -> None:
         """Move the copies in memory to disk."""
         if rows := self.recent:
             rows.sort(key=order_of)

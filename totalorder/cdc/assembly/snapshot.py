@@ -24,7 +24,6 @@ from totalorder.cdc.assembly.rows import (
     SCHEMA,
     SENT_MS,
     TABLE,
-    Disk,
     Row,
     Rows,
     groups,
@@ -32,6 +31,7 @@ from totalorder.cdc.assembly.rows import (
     order_of,
     unique,
 )
+from totalorder.cdc.assembly.spill import Spill
 from totalorder.subscriber.event import Event
 
 CLOCK_SKEW_MS = 1_000
@@ -51,7 +51,7 @@ class Scan(Held):
     def __len__(self) -> int:
         return sum(map(len, self.tables.values()))
 
-    def spill(self, disk: Disk) -> None:
+    def spill(self, disk: Spill) -> None:
         """See Rows."""
         for rows in self.tables.values():
             rows.spill(disk)
@@ -121,7 +121,7 @@ class Snapshot(Held):
         self._others = Rows()
         """The merged changes of tables that were not scanned."""
 
-    def spill(self, disk: Disk) -> None:
+    def spill(self, disk: Spill) -> None:
         """See Rows."""
         for rows in (*self._overlaps.values(), self._others):
             rows.spill(disk)
