@@ -227,10 +227,9 @@ class Delivery:
         """Release a snapshot that is ready. Returns None if it has none of the chosen tables."""
         assert snapshot.scan is not None, "a snapshot is ready only when its rows are whole"
         assert snapshot.completed_ms is not None, "a snapshot is ready only after COMPLETED"
-        for entry in [
-            entry for entry in self._connector.open.values() if entry.expected is None and self._is_cut_off(entry)
-        ]:
-            self._connector.forget(entry)
+        for entry in list(self._connector.open.values()):
+            if entry.expected is None and entry.first_ms < (snapshot.since_ms or 0):  # a crash has cut it off
+                self._connector.forget(entry)
         progress = self._progress
         self._connector.delivered_scan = next(
             (key for key, scan in self._connector.scans.items() if scan is snapshot.scan), None
@@ -251,10 +250,6 @@ class Delivery:
         transaction = Transaction(snapshot.id, self._prefix, self._progress.done, ended_ms, changes, is_snapshot=True)
         transaction._point = self._backlog.point()
         return transaction
-
-    def _is_cut_off(self, entry: Pending) -> bool:
-        assert self._connector.snapshot is not None
-        return entry.first_ms < (self._connector.snapshot.since_ms or 0)
 
     def replace(self, head: Pending | Snapshot) -> bool:
         """Discard an incomplete head of the queue, and what follows from it, if a later snapshot replaces them.
