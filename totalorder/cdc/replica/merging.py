@@ -26,14 +26,8 @@ Row = tuple[Change, Mapping[str, Any]]
 """The last change of a row, and the values to write or, for a delete, the key."""
 
 
-class Alone(NamedTuple):
-    """One change that needs a statement of its own."""
-
-    entries: list[Entry]
-
-
-class Truncation(NamedTuple):
-    """Consecutive truncates. They need one statement, because their tables may refer to each other."""
+class Unmerged(NamedTuple):
+    """One change, or consecutive truncates. Those need one statement, because their tables may refer to each other."""
 
     entries: list[Entry]
 
@@ -113,13 +107,13 @@ class Merged:
             yield table, "delete", deleted
 
 
-def steps_of(entries: Iterable[Entry], dependencies: Dependencies) -> Iterator[Merged | Alone | Truncation]:
+def steps_of(entries: Iterable[Entry], dependencies: Dependencies) -> Iterator[Merged | Unmerged]:
     """Divides changes into steps. Carrying out the steps in order has the effect of the changes."""
     merged, truncates = Merged(dependencies), list[Entry]()
     for entry in entries:
         change = entry[1]
         if truncates and change.op != "truncate":
-            yield Truncation(truncates)
+            yield Unmerged(truncates)
             truncates = []
         can_merge = not entry[2] & REKEYED and _can_merge(change, dependencies)
         if can_merge and merged.add(entry):
@@ -132,9 +126,9 @@ def steps_of(entries: Iterable[Entry], dependencies: Dependencies) -> Iterator[M
         elif change.op == "truncate":
             truncates.append(entry)
         else:
-            yield Alone([entry])
+            yield Unmerged([entry])
     if truncates:
-        yield Truncation(truncates)
+        yield Unmerged(truncates)
     if merged.entries:
         yield merged
 

@@ -21,7 +21,6 @@ from totalorder.cdc.replica.merging import (
     MOVED,
     REKEYED,
     SHARED,
-    Alone,
     Entry,
     Merged,
     changes_key,
@@ -231,10 +230,10 @@ class Writer:
                 self._write(step.entries[at:])
             elif isinstance(step, Merged) and len(step.entries) > 1:
                 self._write_merged(step)
-            elif isinstance(step, Alone | Merged):
-                self._write_one(step.entries[0])
-            else:
+            elif step.entries[0][1].op == "truncate":
                 self._truncate(step.entries)
+            else:
+                self._write_one(step.entries[0])
 
     def _write_waiting(self) -> None:
         """Writes the deletes that have waited. Each round frees the rows that its own rows referred to."""
