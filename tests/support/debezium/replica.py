@@ -56,3 +56,10 @@ class Replica:
 def replica_at(url, *, foreign_keys=True, **options):
     with connected(url, foreign_keys=foreign_keys) as target:
         yield Replica(target, **options)
+
+
+def check_target(url, tables=()):
+    """Return the names of a target's tables, parents first, and its problems."""
+    with connected(url) as target:
+        chosen, problems = choose_tables(target, tables)
+    return list(chosen), problems

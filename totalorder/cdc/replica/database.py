@@ -81,10 +81,3 @@ def choose_tables(target: Target, names: Iterable[str] = ()) -> tuple[dict[str, 
                 + (". For a rule, use DISABLE RULE" if table.triggers[-1].startswith("the rule ") else "")
             )
     return {name: chosen[name] for name in Dependencies(chosen).order}, problems
-
-
-def check_target(url: str, tables: Iterable[str] = ()) -> tuple[list[str], list[str]]:
-    """Returns the names of a target's tables, parents first, and its problems. It changes nothing."""
-    with connected(url) as target:
-        chosen, problems = choose_tables(target, tables)
-    return list(chosen), problems

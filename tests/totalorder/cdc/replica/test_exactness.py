@@ -3,12 +3,11 @@
 import re
 
 import pytest
-from debezium.replica import delete, insert, only_postgresql, replica_at, truncate, update
+from debezium.replica import check_target, delete, insert, only_postgresql, replica_at, truncate, update
 from sqlalchemy import event
 
 from totalorder.cdc import Change
 from totalorder.cdc.replica import merging
-from totalorder.cdc.replica.database import check_target
 from totalorder.cdc.replica.writer import CannotApply
 from totalorder.errors import SettingsError
 

@@ -5,12 +5,12 @@ import random
 
 import pytest
 from debezium.histories import old_and_new, random_history
-from debezium.replica import delete, insert, only_postgresql, replica_at, truncate, update
+from debezium.replica import check_target, delete, insert, only_postgresql, replica_at, truncate, update
 from sqlalchemy import event
 
 from totalorder.cdc import Change
 from totalorder.cdc.replica import merging
-from totalorder.cdc.replica.database import check_target, connected
+from totalorder.cdc.replica.database import connected
 from totalorder.cdc.replica.writer import CannotApply
 from totalorder.errors import SettingsError, StoreUnavailable
 
