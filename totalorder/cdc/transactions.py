@@ -175,7 +175,7 @@ class Transactions:
             also=also,
             resyncing=resyncing,
         )
-        self._watch = Watch(self._assembler, subscriber, self._options.stalled_after_s, self._options.on_stalled)
+        self._watch = Watch(self._assembler, subscriber, self._options)
         self._delivered = self._acknowledged = 0
         """The numbers of the last delivered and the last acknowledged item."""
         self._events: OrderedDict[int, tuple[int, Point]] = OrderedDict()

@@ -1,12 +1,12 @@
 """The decisions that need a clock: when a wait is a stall, and when a silent connector has sent all that it has."""
 
 import logging
-from collections.abc import Callable
 
 from totalorder.cdc.assembly.assembler import Assembler
 from totalorder.cdc.subscription import CursorSubscriber
 from totalorder.subscriber.api.subscriber import Subscriber
 from totalorder.subscriber.monitoring.monitor import Hold, Stalled, Wait
+from totalorder.subscriber.options import Options
 
 LOG = logging.getLogger("totalorder.cdc")
 SILENCE_S, REPEATED_SILENCE_S = 5.0, 30.0
@@ -22,15 +22,9 @@ _CAUGHT_UP_S = 2.0
 class Watch:
     """Observes an assembler. Call `check` about once a second while polling."""
 
-    def __init__(
-        self,
-        assembler: Assembler,
-        subscriber: CursorSubscriber,
-        stalled_after_s: float,
-        on_stalled: Callable[[Stalled], object] | None,
-    ) -> None:
+    def __init__(self, assembler: Assembler, subscriber: CursorSubscriber, options: Options) -> None:
         self._assembler, self._subscriber = assembler, subscriber
-        self._stalled_after_s, self._on_stalled = stalled_after_s, on_stalled
+        self._stalled_after_s, self._on_stalled = options.stalled_after_s, options.on_stalled
         self._checked_at: float | None = None
         self._silences: dict[str, tuple[int | None, float]] = {}
         self._waiting: tuple[str, str] | None = None

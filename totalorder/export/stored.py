@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping
 from contextlib import closing
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from totalorder.errors import Error, SettingsError, StateError
 from totalorder.kafka.builtin.transport import BuiltinTransport
@@ -14,7 +14,7 @@ from totalorder.sequencer.wire.names import FEDERATION_PREFIX, DomainTopics
 from totalorder.subscriber import Position, parse_position
 from totalorder.subscriber.live_position import confirmed_of
 from totalorder.subscriber.options import Options
-from totalorder.subscriber.positions.store import PositionStore, StoreConnections
+from totalorder.subscriber.positions.store import StoreConnections
 from totalorder.subscriber.reading.topic_filter import TopicFilter
 
 STORED = "stored:"
@@ -71,7 +71,11 @@ class Stored(NamedTuple):
         """Reads the service's state from its database and its domain. Raises Error unless it is at one point."""
         transport = BuiltinTransport(servers, kafka, prompt=DomainTopics(domain=domain).own())
         with closing(transport), open_store(self.database) as store:
-            logs = DomainLogs(transport, self._options(store, domain, servers, kafka, timeout_s))
+            where: dict[str, Any] = {"domain": domain, "bootstrap_servers": servers, "kafka": kafka}
+            options = Options(
+                topics=None, start="saved", id=self.id, positions=store, start_timeout_s=timeout_s, **where
+            )
+            logs = DomainLogs(transport, options)
             try:
                 subscription = read_subscription(logs)
             except Error as error:  # its remedies are for a reset
@@ -83,20 +87,6 @@ class Stored(NamedTuple):
         saved = subscription.saved
         is_stopped = saved.closed or isinstance(subscription.last, Ended)
         return Service(logs.origin.at(finished.g), subscription.choice, is_stopped, finished.g >= saved.position.g)
-
-    def _options(
-        self, store: PositionStore | None, domain: str, servers: str, kafka: Mapping[str, str], timeout_s: float
-    ) -> Options:
-        return Options(
-            topics=None,
-            start="saved",
-            id=self.id,
-            domain=domain,
-            bootstrap_servers=servers,
-            kafka=kafka,
-            positions=store,
-            start_timeout_s=timeout_s,
-        )
 
     def _check_one_point(self, subscription: Subscription, finished: Finished) -> None:
         who, saved = f"subscriber {self.id!r}", subscription.saved

@@ -95,30 +95,6 @@ class SiteLost(_AtSite, Lost):
 SiteItem = SiteEvent[Any] | SiteLost
 
 
-def item_of(
-    delivery: Delivery,
-    domain: str,
-    *,
-    sequence: int,
-    is_redelivered: bool,
-    source: str,
-) -> SiteItem:
-    """Return what the application receives for a delivery of the site with this domain."""
-    found = delivery.item.payload
-    tag: Any = "out_of_order" if delivery.is_late else "redelivered" if is_redelivered else None
-    made: SiteItem
-    if isinstance(found, Gap):
-        log = DomainTopics(domain=domain).slices
-        made = SiteLost(None, log, "", 0, found.after_ms + 1, found.through_ms, None, 0, tag, sequence)
-    elif isinstance(found, Lost):
-        made = SiteLost._make(found._replace(tag=tag, sequence=sequence))
-    else:
-        kind = LiveSiteEvent if isinstance(found, LiveEvent) else SiteEvent
-        made = tuple.__new__(kind, (*found[:12], tag, sequence, *found[14:]))
-    made._delivery, made._source, made.redelivered = delivery, source, is_redelivered
-    return made
-
-
 def loss_error(site: str, lost: Lost | Gap) -> EventsLost:
     """Return the error for a loss that is not skipped."""
     if isinstance(lost, Gap):
@@ -168,12 +144,22 @@ class SitePart(NamedTuple):
         stamp = item.stamp
         if item.row is not None and item.g is not None and item.payload.is_live:
             stamp = AwaitedStamp.settled(item.payload.n.item(item.row), item.g)
-        own = self.delivery.of(
-            Item(item.slice_ms, item.g, item.topic, payload_of(item), item.record, stamp, item.within)
-        )
-        return item_of(
-            own, self.domain, sequence=self.first + at, is_redelivered=self.is_redelivered, source=self.source
-        )
+        found = payload_of(item)
+        delivery = self.delivery.of(Item(item.slice_ms, item.g, item.topic, found, item.record, stamp, item.within))
+
+        sequence = self.first + at
+        tag: Any = "out_of_order" if delivery.is_late else "redelivered" if self.is_redelivered else None
+        made: SiteItem
+        if isinstance(found, Gap):
+            log = DomainTopics(domain=self.domain).slices
+            made = SiteLost(None, log, "", 0, found.after_ms + 1, found.through_ms, None, 0, tag, sequence)
+        elif isinstance(found, Lost):
+            made = SiteLost._make(found._replace(tag=tag, sequence=sequence))
+        else:
+            kind = LiveSiteEvent if isinstance(found, LiveEvent) else SiteEvent
+            made = tuple.__new__(kind, (*found[:12], tag, sequence, *found[14:]))
+        made._delivery, made._source, made.redelivered = delivery, self.source, self.is_redelivered
+        return made
 
     def position_texts(self) -> list[str]:
         """Return the text of each item's position, without building the items."""

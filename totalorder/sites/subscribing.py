@@ -67,12 +67,9 @@ class FederationSubscriptionSource(FederationSource, StandbySource):
             self._end_turn()
             raise
         self.marks = None if self.subscription.stored is None else self.subscription.stored.marks
-        process = self.subscription.ownership.process, self.subscription.restart
         self._receipts: SiteReceipts | None = None
         if options.receipts:
-            self._receipts = SiteReceipts(
-                self._federation, self.links, options.id, *process, self._acknowledged, options.receipt_labels
-            )
+            self._receipts = SiteReceipts(self.subscription, self._acknowledged)
             self.journal = self._receipts.journal
         self._in_force = self.stream.merge.schedule[0].topics
         """The topics that `on_change` was last given."""

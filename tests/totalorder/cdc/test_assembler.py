@@ -105,7 +105,8 @@ def test_counts_from_before_a_second_begin_are_accepted_once_all_partitions_have
 def test_a_long_wait_stops_if_the_transaction_may_be_whole_and_the_remedy_delivers_it(shop):
     events = events_of(three_runs(shop, restarts=False)[0])
     assembler = assembler_for(TABLES)
-    watch = Watch(assembler, SimpleNamespace(hold=None, is_stalled=False), 1e9, None)
+    options = SimpleNamespace(stalled_after_s=1e9, on_stalled=None)
+    watch = Watch(assembler, SimpleNamespace(hold=None, is_stalled=False), options)
     assembler.feed(events)
     for now in range(int(LONG_WAIT_S)):
         assert drain(assembler) == []

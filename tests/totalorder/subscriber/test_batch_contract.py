@@ -13,7 +13,7 @@ from totalorder.relay.client.inbox import RelayBatch
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.sites.core.items import Item
 from totalorder.sites.core.merge import Delivery
-from totalorder.sites.events import SiteBatch, item_of
+from totalorder.sites.events import SiteBatch, SitePart
 from totalorder.subscriber.delivery.effects import Deliveries
 from totalorder.subscriber.delivery.rows import Rows
 from totalorder.subscriber.live.events import LiveBatch
@@ -40,7 +40,7 @@ def site_batch(events):
     def at_site(item):
         g = item.g if isinstance(item, Lost) or item.is_stamped else None
         delivery = Delivery("eu", Item(7, g, "a", item), 7, False, FederationPosition("world", 7, 0, 0, 0, ()))
-        return item_of(delivery, "shop", sequence=item.sequence, is_redelivered=False, source="")
+        return SitePart(delivery, [delivery.item], item.sequence, False, "shop", "").made(0)
 
     return SiteBatch([at_site(item) for item in (LOST, *events)])
 

@@ -10,7 +10,7 @@ An event that a filter drops has no receipt, but uses up a delivery index, so th
 
 import time
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
 from itertools import chain, groupby, takewhile
@@ -23,13 +23,11 @@ from totalorder.kafka.block import Ints
 from totalorder.sequencer.wire.receipts import DIGESTS, NO_DIGEST, Outcome, Receipts, encode_receipts
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.sequencer.wire.stamps_codec import WireRecord
-from totalorder.sites.core.saved import Process
 from totalorder.sites.core.stamps import AwaitedStamp
 from totalorder.sites.events import SitePart
-from totalorder.sites.federation import Federation
 from totalorder.sites.session.directory import WAIT_S
 from totalorder.sites.session.runs import LABEL, G, N, Places
-from totalorder.sites.session.threads import KafkaLinks
+from totalorder.sites.session.subscription import Subscription
 from totalorder.subscriber.receipts.journal import DeliveryJournal
 from totalorder.subscriber.receipts.spans import outcome_columns
 
@@ -97,25 +95,18 @@ def _span_of(part: SitePart, indexes: Sequence[int]) -> _Span:
 class SiteReceipts:
     """Sends receipts in the background. A failed send is repeated.
 
-    `acknowledged` returns the number of the last acknowledged delivery. `labels` are as for `ReceiptLog`.
+    The subscription must have started. `acknowledged` returns the number of the last acknowledged delivery.
     """
 
-    def __init__(
-        self,
-        federation: Federation,
-        links: KafkaLinks,
-        subscriber: str,
-        process: Process,
-        restart: int,
-        acknowledged: Callable[[], int],
-        labels: Mapping[str, str] = {},
-    ) -> None:
-        self._labels = labels
+    def __init__(self, subscription: Subscription, acknowledged: Callable[[], int]) -> None:
+        directory, options, restart = subscription.stream.directory, subscription.stream.options, subscription.restart
+        self._labels = options.receipt_labels
         self.journal, self._acknowledged = DeliveryJournal(time.time), acknowledged
         self._held: deque[_Span] = deque()
         """The deliveries whose outcomes are not final."""
-        self._federation, self._links, self._process = federation, links, process
-        self._name = f"{subscriber}@{federation.name}" + (f":{restart}" if restart else "")
+        self._federation, self._links = directory.federation, directory.links
+        self._process = subscription.ownership.process
+        self._name = f"{options.id}@{self._federation.name}" + (f":{restart}" if restart else "")
         self._waiting: dict[str, list[_Released]] = {}
         self._sending: dict[str, tuple[Future[None], int]] = {}
         self._send_at = 0.0
