@@ -143,7 +143,7 @@ class SitePart(NamedTuple):
         item = self.items[at]
         stamp = item.stamp
         if item.row is not None and item.g is not None and item.payload.is_live:
-            stamp = AwaitedStamp.settled(item.payload.n.item(item.row), item.g)
+            stamp = AwaitedStamp(item.payload.n.item(item.row), item.g, is_settled=True)
         found = payload_of(item)
         delivery = self.delivery.of(Item(item.slice_ms, item.g, item.topic, found, item.record, stamp, item.within))
 

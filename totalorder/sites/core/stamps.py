@@ -1,23 +1,16 @@
 """The stamps of live events, which a site's stream learns later than the events. Receipts need them."""
 
 from collections.abc import Hashable
+from dataclasses import dataclass
 
 
+@dataclass(slots=True, eq=False)
 class AwaitedStamp:
     """The n and g of a live event. The stream's thread sets them and then `is_settled`. A g of 0 means unknown."""
 
-    __slots__ = ("g", "is_settled", "n")
-
-    def __init__(self) -> None:
-        self.n = self.g = 0
-        self.is_settled = False
-
-    @classmethod
-    def settled(cls, n: int, g: int) -> "AwaitedStamp":
-        """Return the stamp of an event that came after it."""
-        stamp = cls()
-        stamp.n, stamp.g, stamp.is_settled = n, g, True
-        return stamp
+    n: int = 0
+    g: int = 0
+    is_settled: bool = False
 
 
 class AwaitedStamps:
