@@ -10,6 +10,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+from federations.timed import poll_timed
 from harness.spark_shared import settings_for
 from relay_server.node import node  # noqa: F401
 from relay_server.running import RunningRelay, sse_messages, take
@@ -107,7 +108,7 @@ def hold_positions(shop, stack):
     with shop.stream(startingOffsets="earliest") as stream:
         held.offset = stream.latestOffset({})
     with TimedReader(TOPICS, start=held.running.position.at(held.running.position - 1), **shop.where) as reader:
-        ((time_ms, event),) = next(filter(None, (reader.poll_timed(BOUND_S) for _ in range(100))))
+        ((time_ms, event),) = next(filter(None, (poll_timed(reader, BOUND_S) for _ in range(100))))
         held.cursor = Cursor("eu", "", event.g, time_ms, time_ms)
     return held
 

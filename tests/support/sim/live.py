@@ -7,6 +7,7 @@ its events their true stamps, so that sim/checker.py judges it like any other.
 import random
 from itertools import combinations, takewhile
 
+from federations.timed import poll_timed
 from sim.process import Delivery, passed_over
 from sim.receipts import receipts_of
 
@@ -280,7 +281,7 @@ class _Reading:
         try:
             if self.is_timed:
                 frontier_ms = self.reader.frontier_ms
-                for time_ms, event in self.reader.poll_timed(timeout_s, self.rng.randint(1, 9)):
+                for time_ms, event in poll_timed(self.reader, timeout_s, self.rng.randint(1, 9)):
                     assert not 0 < time_ms <= frontier_ms, f"{event} at {time_ms} follows the frontier {frontier_ms}"
                     self.given.append(event)
                     self.times.append(time_ms)

@@ -20,6 +20,7 @@ from totalorder.sequencer.wire.stamps import Source
 from totalorder.sequencer.wire.stamps_codec import WireRecord
 from totalorder.sites.core.position import Cursor, Within
 from totalorder.sites.federation import Site
+from totalorder.sites.session.runs import TimedRun
 from totalorder.sites.session.timed_reader import TimedReader
 from totalorder.sites.session.transports import OUTAGE_S, SiteTransports
 from totalorder.subscriber.api.domain_reading import DomainReadingSource
@@ -113,10 +114,10 @@ class KafkaSiteClient:
                         f"Start not found: the stamps of site {self.site.name!r} do not reach its slice log",
                         remedy="Check that its job is running",
                     )
-                for slice_ms, item in timed.poll_timed(_POLL_S):
-                    if slice_ms:
+                for found in timed.poll_runs(_POLL_S):
+                    if isinstance(found, TimedRun) or found[0]:
                         return g
-                    g, deadline = item.g, time.monotonic() + _LOCATE_S
+                    g, deadline = found[1].g, time.monotonic() + _LOCATE_S
             return g
 
     def missing_before(self, topics: frozenset[str], g: int) -> str:

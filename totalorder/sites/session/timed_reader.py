@@ -114,7 +114,7 @@ class _TimedSource(DomainReadingSource):
 
 
 class TimedReader(EventStream[Handed]):
-    """A Reader that follows the slice log, with or without `live`. Poll only with `poll_runs` or `poll_timed`.
+    """A Reader that follows the slice log, with or without `live`. Poll only with `poll_runs`.
 
     It has no `until`, `where` or `deserializer`. Its constructor raises Error if the domain has no slice log.
     """
@@ -132,26 +132,12 @@ class TimedReader(EventStream[Handed]):
         """With `live`, have `callback` called with each stamp that is in no run. See Confirmation.on_stamp."""
         self._source.live.report_stamps(callback if self._source.options.live else None)
 
-    def poll_timed(self, timeout_s: float = 0.0, max_events: int = 1_000) -> list[tuple[int, Handed]]:
+    def poll_runs(self, timeout_s: float, max_events: int = 1_000) -> list[Timed]:
         """Return the next items with their slice times, as soon as there is one or `frontier_ms` has advanced.
 
         The time is 0 for an item without a slice: an event that is older than the log, or a Lost that does not stand
-        for one stamped event.
-
-        Args:
-            timeout_s: How many seconds to wait.
-            max_events: The most items to return.
-
-        Returns:
-            Pairs of a time in milliseconds and an item.
+        for one stamped event. Such an item is never in a run.
         """
-        found: list[Any] = []
-        for each in self.poll_runs(timeout_s, max_events):
-            found += zip(each.times_ms, each.events, strict=True) if isinstance(each, TimedRun) else [each]
-        return found
-
-    def poll_runs(self, timeout_s: float, max_events: int) -> list[Timed]:
-        """Like `poll_timed`, but leave the events in columns."""
         return self._await(partial(self._source.take_timed, max_events), timeout_s, lambda: self.frontier_ms) or []
 
     def passed(self) -> Mapping[Source, int]:

@@ -1,6 +1,7 @@
 """Reader(live=True) and TimedReader on in-memory Kafka."""
 
 import pytest
+from federations.timed import poll_timed
 from live_delivery.domain import LiveSimulation, drain, values
 
 from totalorder.kafka.transport import Partition
@@ -61,7 +62,7 @@ def timed(reader):
     found = []
     for _ in range(40):
         before = reader.frontier_ms
-        more = reader.poll_timed(0.05)
+        more = poll_timed(reader, 0.05)
         assert all(time_ms > before for time_ms, _ in more if time_ms)
         found += more
     return found

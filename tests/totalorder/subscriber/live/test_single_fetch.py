@@ -3,6 +3,7 @@
 from collections import Counter
 
 import pytest
+from federations.timed import poll_timed
 from kafka.errors import OffsetOutOfRangeError
 from live_delivery.domain import LiveSimulation, drain, values
 
@@ -55,7 +56,7 @@ def sim():
 
 
 def drain_timed(reader):
-    return [event for _ in range(40) for _, event in reader.poll_timed(0.1)]
+    return [event for _ in range(40) for _, event in poll_timed(reader, 0.1)]
 
 
 @pytest.mark.parametrize("is_job_ahead", [False, True])
