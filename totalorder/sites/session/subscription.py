@@ -96,7 +96,6 @@ class Subscription:
         self._allowed_ms = 0
         """`_allowed` and `_allowed_ms` are the values of `_reserved` and `_passed_ms` that are confirmed."""
         self._request: _Request | None = None
-        self._saved: MergeProgress | None = None
         self._is_tolerant = bool(options.late_limits)
         self._check_at = self._save_at = self._copy_at = self._retry_at = 0.0
         self._active_until = -math.inf
@@ -343,8 +342,7 @@ class Subscription:
 
     def _publish(self) -> None:
         self.ownership.use(all_topics(self._schedule))
-        self._saved = self._progress()
-        self.ownership.publish(self._saved, self._options.start_timeout_s)
+        self.ownership.publish(self._progress(), self._options.start_timeout_s)
 
     # --- delivery -----------------------------------------------------------------------------------------------------
 
@@ -399,19 +397,19 @@ class Subscription:
 
     def _submit(self, progress: MergeProgress | None, now: float) -> None:
         """Start writing `progress`, if there is any, and checking for a successor."""
-        self._check_at, self._saved = now + RETRY_S, progress or self._saved
+        self._check_at = now + RETRY_S
         covered = (self._allowed, self._allowed_ms) if progress is None else (progress.reserved, self._passed_ms)
         self._request = _Request(self.ownership.home, self.ownership.submit(progress, confirms=True), *covered)
 
     def _finish_request(self, request: _Request, now: float) -> None:
         if request.home != self.ownership.home:
-            self._request, self._saved, self._save_at, self._allowed = None, None, now, {}
+            self._request, self._save_at, self._allowed = None, now, {}
         elif request.result.done():
             self._request = None
             try:
                 self.ownership.check(request.result.result())
             except BrokerUnavailable:
-                self._saved, self._retry_at = None, now + RETRY_S
+                self._retry_at = now + RETRY_S
                 _LOG.debug("home site %s is unreachable", request.home)
             else:
                 self._allowed, self._allowed_ms = request.reserved, request.passed_ms
@@ -500,8 +498,7 @@ class Subscription:
 
     def save(self) -> None:
         """Write the acknowledged position at the home, and wait for it."""
-        self._saved = self._progress()
-        self.ownership.save(self._saved, self._options.outage_timeout_s)
+        self.ownership.save(self._progress(), self._options.outage_timeout_s)
 
     def close(self, *, saves: bool) -> None:
         """Save for the last time, with the reservation reduced to what was delivered, and disconnect."""
@@ -511,8 +508,8 @@ class Subscription:
                 self._reserved = {s: max(self._flagged.get(s, (0, 0)), self._delivered.get(s, (0, 0))) for s in sites}
                 self._passed_ms = self.stream.merge.position().time_ms
                 with suppress(BrokerUnavailable):  # the next process starts at the last saved position
-                    self.save()
-                    assert self._saved is not None
-                    self.ownership.copy(self._saved)
+                    progress = self._progress()
+                    self.ownership.save(progress, self._options.outage_timeout_s)
+                    self.ownership.copy(progress)
         finally:
             self.stream.close()
