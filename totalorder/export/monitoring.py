@@ -2,16 +2,13 @@
 
 import time
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
 
 from prometheus_client.core import Metric
 
+from totalorder.export.loop import Export
 from totalorder.monitoring.families import Families
 from totalorder.monitoring.server import Health
 from totalorder.monitoring.subscribers import SubscriberCollector
-
-if TYPE_CHECKING:
-    from totalorder.export.loop import Export
 
 _STUCK_S = 300.0
 """Every wait of an export ends much sooner, so only a restart helps after this long without a poll."""
@@ -22,7 +19,7 @@ class ExportMetrics:
 
     name = "export"
 
-    def __init__(self, export: "Export", subscribers: SubscriberCollector, domain: str) -> None:
+    def __init__(self, export: Export, subscribers: SubscriberCollector, domain: str) -> None:
         self.families = Families(domain=domain, id=export.settings.id)
         self._export, self._subscribers = export, subscribers
 

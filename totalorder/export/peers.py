@@ -1,7 +1,7 @@
 """Reads what other regions have: their ordered topics, their exports' selections and the federation's seals."""
 
 from collections.abc import Iterable, Iterator, Mapping
-from contextlib import closing, contextmanager
+from contextlib import AbstractContextManager, closing, contextmanager
 from functools import cached_property
 from typing import NamedTuple, Self
 
@@ -139,11 +139,9 @@ def open_copy(label: str, topic: str, servers: str, kafka: Mapping[str, str], fe
         yield KafkaCopy(label, topic, states.inspector, saved, federation)
 
 
-@contextmanager
-def open_peer(peer: Peer, federation: Federation) -> Iterator[KafkaCopy]:
-    """Yields a peer's ordered topic. Raises NoExport."""
-    with open_copy(str(peer), peer.topic, peer.site.bootstrap_servers, peer.site.kafka, federation.name) as copy:
-        yield copy
+def open_peer(peer: Peer, federation: Federation) -> AbstractContextManager[KafkaCopy]:
+    """Like `open_copy`, for a peer's ordered topic."""
+    return open_copy(str(peer), peer.topic, peer.site.bootstrap_servers, peer.site.kafka, federation.name)
 
 
 def check_other(peer: KafkaCopy, own: TopicState | None) -> None:

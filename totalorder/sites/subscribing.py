@@ -5,7 +5,7 @@ from contextlib import nullcontext, suppress
 from dataclasses import replace
 from typing import Any
 
-from totalorder.errors import Defect, Error, Fenced, HandlerFailed, SettingsError, SubscriptionEnded
+from totalorder.errors import Defect, Error, Fenced, HandlerFailed, SettingsError
 from totalorder.sites.consumer import FederationMetrics, FederationSource
 from totalorder.sites.core.items import Item
 from totalorder.sites.core.lane import Lane
@@ -270,8 +270,7 @@ class FederationSubscriptionSource(FederationSource, StandbySource):
         """See SubscriptionSource."""
         if pattern is not None:
             check_options(Kind.FEDERATION_SUBSCRIBER, {"pattern": "pattern"})
-        if not self.subscription.topics:
-            raise SubscriptionEnded("Subscription ended: this process unsubscribed", remedy="Create a new Subscriber")
+        self._tracker.check_subscription()
         return self._topics_of(topics)
 
     def subscribe(self, choice: Topics) -> None:

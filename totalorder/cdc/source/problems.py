@@ -6,7 +6,7 @@ from dataclasses import replace
 from totalorder.cdc.assembly.records import REWRITES, topic_of
 from totalorder.cdc.check import Finding, is_filtered
 from totalorder.cdc.replica import exactness
-from totalorder.cdc.replica.tables import Column, Table, with_partitions
+from totalorder.cdc.replica.tables import Column, Table, ancestors, with_partitions
 from totalorder.cdc.source.catalog import OPERATIONS, REWRITE_TRIGGER, Catalog, SourceTable
 from totalorder.cdc.source.selection import Selection
 from totalorder.common.text import few
@@ -67,8 +67,7 @@ class SourceCheck:
         return self._settings.get(name, "").strip().lower()
 
     def _ancestry(self, name: str) -> list[str]:
-        parent = self._known[name].partition_of
-        return [name, *(self._ancestry(parent) if parent else ())]
+        return [name, *ancestors(name, self._known)]
 
     def _sender(self, name: str) -> str:
         if not self._via_root:

@@ -95,7 +95,8 @@ class Merge:
         self.lanes = {site: Lane(cursors[site], ranks[site]) for site in sorted(self.topics, key=ranks.__getitem__)}
         self.watched = dict.fromkeys(watched, 0)
         """The newest slice time of each watched site."""
-        self._key, self._complete_ms = start.key, start.complete_ms
+        self._key, self.complete_ms = start.key, start.complete_ms
+        """`complete_ms` is the time through which every event is known to be delivered."""
         self._absences: dict[str, tuple[Absence, ...]] = {}
         self._checked_ms = 0
         """No unknown rejoin takes effect at or before this time."""
@@ -296,8 +297,8 @@ class Merge:
 
     def _reach(self, time_ms: int) -> None:
         """Note that every event through `time_ms` is delivered."""
-        if time_ms > self._complete_ms:
-            self._complete_ms, self._base = time_ms, None
+        if time_ms > self.complete_ms:
+            self.complete_ms, self._base = time_ms, None
             self.pass_over(time_ms)
 
     def _end_phase(self, complete_ms: int) -> bool:
@@ -334,11 +335,6 @@ class Merge:
         return float("inf") if self._tolerance is None else oldest + self._tolerance.max_wait_s
 
     @property
-    def complete_ms(self) -> int:
-        """The time through which every event is known to be delivered."""
-        return self._complete_ms
-
-    @property
     def needs_check(self) -> bool:
         """Whether a sealed site may soon hold delivery back unless the membership is read again; see `checked`."""
         lanes = self.lanes.values()
@@ -355,7 +351,7 @@ class Merge:
         for lane in self.lanes.values():
             lane.advance(time_ms if lane.rank < rank else time_ms - 1)
         first_ms = min((lane.next_ms for lane in self.lanes.values()), default=0)
-        complete_ms = max(self._complete_ms, min(time_ms, first_ms) - 1)
+        complete_ms = max(self.complete_ms, min(time_ms, first_ms) - 1)
         cursors = tuple(lane.cursor for lane in self.lanes.values()) or self._ended
         return FederationPosition(self._federation, time_ms, rank, g, complete_ms, cursors)
 

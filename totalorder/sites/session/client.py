@@ -51,7 +51,8 @@ class KafkaSiteClient:
     """It belongs to one thread. A request may be repeated after BrokerUnavailable."""
 
     def __init__(self, site: Site, client: Client = "kafka-python") -> None:
-        self.site, self._client, self._names = site, client, DomainTopics(domain=site.domain)
+        self.site, self._names = site, DomainTopics(domain=site.domain)
+        self._where = reader_arguments(site, client)
         prompt = {*self._names.own(), self._names.slices, site.membership_topic}
         self._transports = SiteTransports(site, client, [self._names.stamps, site.membership_topic])
         self.transport: Transport = self._transports.open(prompt=prompt)
@@ -61,10 +62,6 @@ class KafkaSiteClient:
         self._members_end = self._job_ms = 0
         self._slices, self._slices_at = SliceLog(), Partition(self._names.slices, 0)
         self._saved: dict[tuple[Partition, bytes], tuple[int, dict[bytes, bytes]]] = {}
-
-    def reader_arguments(self) -> dict[str, Any]:
-        """Return the arguments that connect a Reader to the site."""
-        return reader_arguments(self.site, self._client)
 
     def membership(self) -> tuple[str, list[bytes | None]]:
         """Return the id of the stamps topic, and all records of the membership topic."""
@@ -106,7 +103,7 @@ class KafkaSiteClient:
         return StartLocator(self.transport, self.site.domain, choice, partitions, lambda *_: None).oldest_g()
 
     def _before_first_timed(self, topics: frozenset[str]) -> int:
-        with closing(TimedReader[Any](topics, start="earliest", on_lost="skip", **self.reader_arguments())) as timed:
+        with closing(TimedReader[Any](topics, start="earliest", on_lost="skip", **self._where)) as timed:
             g, deadline = int(timed.position.g), time.monotonic() + _LOCATE_S
             while not timed.frontier_ms:
                 if time.monotonic() >= deadline:
@@ -131,7 +128,7 @@ class KafkaSiteClient:
     def _resolve(self, topics: Iterable[str], start: Start) -> int:
         """Return the g after which a Reader would start."""
         warns = not isinstance(start, datetime)  # the merge goes on to select by the slices' times
-        source = DomainReadingSource(Options(topics=topics, start=start, warn_unseen=warns, **self.reader_arguments()))
+        source = DomainReadingSource(Options(topics=topics, start=start, warn_unseen=warns, **self._where))
         source.close(None)
         return int(source.position.g)
 
@@ -176,7 +173,7 @@ class KafkaSiteClient:
 
     def is_job_down(self) -> bool:
         """Return whether a standby has written the last offset sample."""
-        return LogTails(self.transport, Options(topics=None, start="now", **self.reader_arguments())).is_job_down()
+        return LogTails(self.transport, Options(topics=None, start="now", **self._where)).is_job_down()
 
     def warnings(self, *, is_far: bool) -> list[str]:
         """See `cluster_warnings`."""

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Collection, Iterable, Mapping
 from concurrent.futures import Future
+from functools import partial
 from typing import NamedTuple
 
 from totalorder.errors import BrokerUnavailable, Error, SettingsError, SubscriptionEnded
@@ -179,7 +180,7 @@ class SiteDirectory:
                     del due[site]
                 elif site not in running:
                     if self.links.now() >= due[site]:
-                        running[site] = self._start(site, request)
+                        running[site] = self.links.call(site, partial(request, site))
                 elif running[site].done():
                     try:
                         results[site] = running.pop(site).result()
@@ -195,9 +196,6 @@ class SiteDirectory:
                 raise unreachable(site, timeout_s, failures.get(site), can_seal=skips and site != needs)
             self.links.wait(WAIT_S)
             self.poll()
-
-    def _start[T](self, site: str, request: Callable[[str, KafkaSiteClient], T]) -> "Future[T]":
-        return self.links.call(site, lambda client: request(site, client))
 
 
 def at_site[E: Exception](site: str, error: E) -> E:
