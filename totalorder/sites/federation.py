@@ -2,7 +2,7 @@
 
 import os
 import re
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Self
@@ -11,7 +11,7 @@ from totalorder.common.user_input import expand_locations
 from totalorder.errors import SettingsError
 from totalorder.kafka.config import check_settings, server_list
 from totalorder.sequencer.wire.names import DomainTopics
-from totalorder.settings.config_file import read_tables
+from totalorder.settings.config_file import leaves, read_tables
 from totalorder.sites.core.position import MAX_RANK, MAX_SITES, NAME
 from totalorder.subscriber.validation import checked_topics
 
@@ -166,17 +166,14 @@ def _site(name: str, table: object) -> Site:
     kafka = table.get("kafka", {})
     if not isinstance(kafka, dict):
         raise SettingsError(f"Invalid kafka: site {name!r:.80} needs a table of client settings")
-    fields: dict[str, Any] = table | {"kafka": expand_locations(dict(_flat(kafka)))}
+    fields: dict[str, Any] = table | {"kafka": expand_locations(_flat(kafka))}
     return Site(name=name, **fields)
 
 
-def _flat(table: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, str]]:
+def _flat(table: Mapping[str, Any]) -> dict[str, str]:
     """Restore dotted names such as `security.protocol`, which TOML parses as nested tables."""
-    for key, value in table.items():
-        if isinstance(value, dict):
-            yield from _flat(value, f"{prefix}{key}.")
-        else:
-            yield prefix + key, str(value).lower() if isinstance(value, bool) else str(value)
+    values = {".".join(parts): value for parts, value in leaves(table) if value != {}}
+    return {name: str(value).lower() if isinstance(value, bool) else str(value) for name, value in values.items()}
 
 
 def _check_keys(where: str, table: object, keys: tuple[str, ...], *, required: int) -> None:
