@@ -126,16 +126,13 @@ class FederationAdmin:
 
     # --- seal ---------------------------------------------------------------------------------------------------------
 
-    def seal(self, site: str, time_ms: int | None = None, *, absent: Iterable[str] = (), force: bool = False) -> int:
-        """Seal a site, and return the time of the seal. The sites in `absent` are down too, and get no record."""
-        plan = self.plan_seal(site, time_ms, absent=absent, force=force)
-        self.write_seal(site, plan)
-        return plan.time_ms
-
     def plan_seal(
         self, site: str, time_ms: int | None = None, *, absent: Iterable[str] = (), force: bool = False
     ) -> SealPlan:
-        """Check a seal and choose its time, without writing anything. `force` overrides the need for a majority."""
+        """Check a seal and choose its time, without writing anything. `force` overrides the need for a majority.
+
+        The sites in `absent` are down too, and get no record.
+        """
         survey, absences = self._survey, self.membership.absences(site)
         others, is_usable = self._remaining(site, absent), survey.error(site) is None
         sites = (*others, *self._informed_sealed_sites(site), *([site] if is_usable else []))

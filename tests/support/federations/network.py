@@ -13,6 +13,7 @@ from totalorder.errors import BrokerUnavailable, Contradiction, SequencerUnavail
 from totalorder.kafka.block import RecordBlock
 from totalorder.kafka.transport import Record
 from totalorder.sequencer.wire.stamps import Source
+from totalorder.sites.admin import FederationAdmin
 from totalorder.sites.core.items import Item
 from totalorder.sites.core.position import Within
 from totalorder.sites.core.stamps import AwaitedStamp
@@ -292,3 +293,11 @@ class SimLinks:
         self.is_closed = True
         for follower in self.followers:
             follower.close()
+
+
+class SimAdmin(FederationAdmin):
+    def seal(self, site, time_ms=None, *, absent=(), force=False):
+        """Plan and write a seal, as `sites seal` does, and return its time."""
+        plan = self.plan_seal(site, time_ms, absent=absent, force=force)
+        self.write_seal(site, plan)
+        return plan.time_ms

@@ -5,8 +5,7 @@ from unittest import mock
 
 import totalorder as to
 from federations.linked import LinkedReader, LinkedSubscriber
-from federations.network import Network, SimLinks
-from totalorder.sites.admin import FederationAdmin
+from federations.network import Network, SimAdmin, SimLinks
 from totalorder.sites.core.saved import Process, Saved, encode_saved, key_of, key_prefix
 from totalorder.sites.session import subscription
 
@@ -71,7 +70,7 @@ class Operated(Network):
     def admin(self, federation=None, *, cut=()):
         links = SimLinks(self)
         links.cut = set(cut)
-        return FederationAdmin(federation or self.members, links, timeout_s=3)
+        return SimAdmin(federation or self.members, links, timeout_s=3)
 
     def service(self, name, federation=None, topics=("a",), *, live=True, fixed=False, **settings):
         """Start a subscriber, or without a name a Reader. With `fixed`, it is a standby that has won its election."""

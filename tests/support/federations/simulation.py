@@ -19,7 +19,7 @@ if __name__ == "__main__":
 
 from federations import checker
 from federations.linked import LinkedSubscriber
-from federations.network import Killed, Network, SimLinks
+from federations.network import Killed, Network, SimAdmin, SimLinks
 from totalorder.errors import (
     BrokerUnavailable,
     Contradiction,
@@ -28,7 +28,6 @@ from totalorder.errors import (
     SettingsError,
     StateError,
 )
-from totalorder.sites.admin import FederationAdmin
 from totalorder.sites.core.saved import key_prefix
 from totalorder.subscriber.event import Lost
 
@@ -222,7 +221,7 @@ class Run:
         self.seals, self.is_administering, self.has_late_rejoin = self.rng.random() < 0.5, False, False
 
     def _admin(self):
-        return FederationAdmin(self.network.federation, SimLinks(self.network), timeout_s=3)
+        return SimAdmin(self.network.federation, SimLinks(self.network), timeout_s=3)
 
     def absences(self):
         return checker.absences_of(self.network.sites.values())

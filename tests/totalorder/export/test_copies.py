@@ -5,7 +5,7 @@ from dataclasses import replace
 from itertools import count
 
 import pytest
-from federations.network import Killed, Network, SimLinks
+from federations.network import Killed, Network, SimAdmin, SimLinks
 
 import totalorder as to
 from totalorder.export import copies, records
@@ -14,7 +14,6 @@ from totalorder.export.growth import converted_position
 from totalorder.export.state import TopicState
 from totalorder.kafka.transport import Record
 from totalorder.sites import consumer
-from totalorder.sites.admin import FederationAdmin
 from totalorder.sites.core.membership import Membership, Seal, encode_entry
 
 
@@ -25,7 +24,7 @@ class Bank(Network):
         monkeypatch.setattr(consumer, "KafkaLinks", lambda _, *, live, **__: SimLinks(self, live=live))
 
     def admin(self):
-        return FederationAdmin(self.federation, SimLinks(self), timeout_s=5)
+        return SimAdmin(self.federation, SimLinks(self), timeout_s=5)
 
     def join(self, **arguments):
         self.admin().join(lambda site: None, **arguments)

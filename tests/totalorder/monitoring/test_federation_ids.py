@@ -3,7 +3,7 @@
 from dataclasses import asdict
 
 import pytest
-from federations.network import START_MS, Network, SimLinks
+from federations.network import START_MS, Network, SimAdmin, SimLinks
 from operations.components import observation
 from operations.domain import values
 from prometheus_client import generate_latest
@@ -16,7 +16,6 @@ from totalorder.monitoring.observation import Heartbeat
 from totalorder.monitoring.report import status_lines
 from totalorder.monitoring.server import registry_of
 from totalorder.sites import consumer
-from totalorder.sites.admin import FederationAdmin
 from totalorder.sites.status import federation_ids
 from totalorder.subscriber.monitoring.condition import ServiceCondition
 
@@ -33,7 +32,7 @@ class Sites(Network):
         self.meanwhile = self._note_times
 
     def admin(self):
-        return FederationAdmin(self.federation, SimLinks(self), timeout_s=5)
+        return SimAdmin(self.federation, SimLinks(self), timeout_s=5)
 
     def subscriber(self, topics=("a",), **settings):
         return to.Subscriber(topics, **{"id": "s", "federation": self.federation, "live": True} | settings)

@@ -11,13 +11,12 @@ from functools import partial
 from itertools import combinations, islice, product
 
 import pytest
-from federations.network import Network, SimLinks
+from federations.network import Network, SimAdmin, SimLinks
 
 import totalorder as to
 from totalorder.sequencer.wire.receipts import OUTCOMES
 from totalorder.sequencer.wire.receipts_decoder import decode_receipts
 from totalorder.sites import consumer
-from totalorder.sites.admin import FederationAdmin
 from totalorder.sites.core.membership import Seal, encode_entry
 from totalorder.sites.core.merge import Merge
 from totalorder.sites.session import receipts
@@ -35,7 +34,7 @@ class Shop(Network):
         self.admin().join(lambda site: None)
 
     def admin(self, federation=None):
-        return FederationAdmin(federation or self.federation, SimLinks(self), timeout_s=5)
+        return SimAdmin(federation or self.federation, SimLinks(self), timeout_s=5)
 
     def subscriber(self, topics=("eu/a", "us/a"), **settings):
         return to.Subscriber(topics, **{"id": "s", "federation": self.federation} | settings)
