@@ -5,7 +5,7 @@ from contextlib import nullcontext, suppress
 from dataclasses import replace
 from typing import Any
 
-from totalorder.errors import Defect, Error, Fenced, HandlerFailed, SettingsError, SubscriptionEnded
+from totalorder.errors import Defect, Error, Fenced, HandlerFailed, SettingsError
 from totalorder.sites.consumer import FederationMetrics, FederationSource
 from totalorder.sites.core.items import Item
 from totalorder.sites.core.lane import Lane
@@ -67,12 +67,9 @@ class FederationSubscriptionSource(FederationSource, StandbySource):
             self._end_turn()
             raise
         self.marks = None if self.subscription.stored is None else self.subscription.stored.marks
-        process = self.subscription.ownership.process, self.subscription.restart
         self._receipts: SiteReceipts | None = None
         if options.receipts:
-            self._receipts = SiteReceipts(
-                self._federation, self.links, options.id, *process, self._acknowledged, options.receipt_labels
-            )
+            self._receipts = SiteReceipts(self.subscription, self._acknowledged)
             self.journal = self._receipts.journal
         self._in_force = self.stream.merge.schedule[0].topics
         """The topics that `on_change` was last given."""
@@ -273,8 +270,7 @@ class FederationSubscriptionSource(FederationSource, StandbySource):
         """See SubscriptionSource."""
         if pattern is not None:
             check_options(Kind.FEDERATION_SUBSCRIBER, {"pattern": "pattern"})
-        if not self.subscription.topics:
-            raise SubscriptionEnded("Subscription ended: this process unsubscribed", remedy="Create a new Subscriber")
+        self._tracker.check_subscription()
         return self._topics_of(topics)
 
     def subscribe(self, choice: Topics) -> None:
