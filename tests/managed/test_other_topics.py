@@ -7,6 +7,7 @@ from kafka.admin import ConfigResource, ConfigResourceType
 from managed.broker import ROOT, password_login
 
 from totalorder.cli import parked
+from totalorder.cli.options import Cluster
 from totalorder.edge.uplink.session import KafkaSession
 from totalorder.errors import Error
 from totalorder.sites.admin import create_membership_topic
@@ -60,6 +61,6 @@ def test_a_membership_topic_uses_the_brokers_clock(service):
 
 
 def test_a_dead_letter_topic_uses_the_brokers_clock(service):
-    parked.create("mailer.parked", service.bootstrap_servers)
+    parked.create("mailer.parked", Cluster(bootstrap_servers=service.bootstrap_servers))
     found = configs_of(service, "mailer.parked")
     assert (found["cleanup.policy"], found["message.timestamp.type"]) == ("compact", "LogAppendTime")

@@ -4,7 +4,7 @@ A command is a module of this package, named in `COMMANDS` and in `help.COMMAND_
 
     def register(app: typer.Typer) -> None:
         @app.command("name", help="…")   # or app.command("name")(run)
-        def run(bootstrap_servers: BootstrapServers = DEFAULT_BOOTSTRAP_SERVERS) -> None: ...
+        def run(connection: Connection = DEFAULT_CONNECTION) -> None: ...
 
 At the top level, such a module imports only typer, `totalorder.errors` and this package's light modules (`options`,
 `extras`). It imports pyspark, kafka, pyarrow, rich and the rest of totalorder inside functions, so that

@@ -8,15 +8,7 @@ from typing import Annotated, Any, Literal
 import typer
 
 from totalorder.cli.admin.metrics_options import LOOPBACK, MetricsHost, MetricsPort
-from totalorder.cli.options import (
-    DEFAULT_BOOTSTRAP_SERVERS,
-    BootstrapServers,
-    Json,
-    Kafka,
-    kafka_settings,
-    option,
-    printable,
-)
+from totalorder.cli.options import DEFAULT_CLUSTER, Cluster, Json, option, printable
 from totalorder.common.extras import require
 from totalorder.common.text import LOG_TIME
 from totalorder.errors import SettingsError, StateError
@@ -62,8 +54,7 @@ def run(
     uplink: Annotated[
         str | None, option("--uplink TOPIC", "Be a candidate for writing all events to this Kafka topic.")
     ] = None,
-    bootstrap_servers: BootstrapServers = DEFAULT_BOOTSTRAP_SERVERS,
-    kafka: Kafka = None,
+    cluster: Cluster = DEFAULT_CLUSTER,
     forget_uplink: Annotated[
         bool, option("--forget-uplink", "Stop keeping events for an uplink that was removed for good.")
     ] = False,
@@ -93,8 +84,8 @@ def run(
     if uplink is not None:
         from totalorder.edge.uplink import Uplink
 
-        gateway = Uplink(uplink, bootstrap_servers=bootstrap_servers, kafka=kafka_settings(kafka))
-    elif kafka:
+        gateway = Uplink(uplink, bootstrap_servers=cluster.bootstrap_servers, kafka=cluster.settings)
+    elif cluster.kafka:
         raise SettingsError("Option has no effect: --kafka needs --uplink", remedy="Add --uplink TOPIC.")
     pipe = Pipe(
         EdgeGroup(

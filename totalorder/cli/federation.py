@@ -37,13 +37,16 @@ SiteName = Annotated[
 ]
 
 
-def source_of(federation: str | None, domain: str, bootstrap_servers: str, kafka: dict[str, str]) -> dict[str, Any]:
-    """Returns the arguments of a Subscriber or Reader that say where to read. Warns of options without effect."""
+def source_of(federation: str | None, arguments: dict[str, Any]) -> dict[str, Any]:
+    """Returns the arguments of a Subscriber or Reader that say where to read. Warns of options without effect.
+
+    `arguments` are those of the command's `Connection`.
+    """
     if federation is None:
-        return {"domain": domain, "bootstrap_servers": bootstrap_servers, "kafka": kafka}
+        return arguments
     for flag, value, default in (
-        ("--domain", domain, options.DEFAULT_DOMAIN),
-        ("--bootstrap-servers", bootstrap_servers, options.DEFAULT_BOOTSTRAP_SERVERS),
+        ("--domain", arguments["domain"], options.DEFAULT_DOMAIN),
+        ("--bootstrap-servers", arguments["bootstrap_servers"], options.DEFAULT_BOOTSTRAP_SERVERS),
     ):
         if value != default:
             logging.getLogger("totalorder.subscriber").warning(
@@ -52,12 +55,13 @@ def source_of(federation: str | None, domain: str, bootstrap_servers: str, kafka
                 flag,
                 value,
             )
-    return {"federation": federation, "kafka": kafka or None}
+    return {"federation": federation, "kafka": arguments["kafka"] or None}
 
 
-def describe(federation: str | None, domain: str, bootstrap_servers: str) -> str:
+def describe(federation: str | None, connection: options.Connection) -> str:
     """Returns the domain or federation in words."""
-    return f"domain {domain} on {bootstrap_servers}" if federation is None else f"the sites in {federation}"
+    domain = f"domain {connection.domain} on {connection.bootstrap_servers}"
+    return domain if federation is None else f"the sites in {federation}"
 
 
 def place_of(flag: str, given: str, *words: str) -> Any:

@@ -1,6 +1,6 @@
 """Options and helpers that several commands share: parsing values, wait notices, signals and safe terminal output.
 
-Use options as annotations: `def run(servers: BootstrapServers = DEFAULT_BOOTSTRAP_SERVERS, kafka: Kafka = None)`.
+Use options as annotations: `def run(connection: Connection = DEFAULT_CONNECTION, as_json: Json = False)`.
 """
 
 import gc
@@ -10,16 +10,22 @@ import re
 import signal
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, closing, contextmanager
+from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from types import FrameType
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
 from totalorder.common.user_input import expand_locations
 from totalorder.common.wait_notice import when_long
 from totalorder.errors import SettingsError
+
+if TYPE_CHECKING:
+    from totalorder.kafka.factory import Client
+    from totalorder.kafka.kafka_python.admin import Admin
+    from totalorder.kafka.transport import Transport
 
 DEFAULT_BOOTSTRAP_SERVERS = "localhost:9092"
 DEFAULT_DOMAIN = "totalorder"
@@ -79,6 +85,50 @@ StartTimeout = Annotated[float, option("--start-timeout SECONDS", "Wait this lon
 ResponseTimeout = Annotated[float, option("--timeout SECONDS", "Wait this long for the sequencer.", min=0)]
 Receipts = Annotated[bool, option("--receipts/--no-receipts", "Write delivery receipts, which audits use.")]
 Json = Annotated[bool, option("--json", "Print JSON, one value per line.")]
+
+
+@dataclass(frozen=True, kw_only=True)
+class Cluster:
+    """The options for reaching Kafka. A command's parameter of this type stands for all of them (see `shared`)."""
+
+    bootstrap_servers: BootstrapServers = DEFAULT_BOOTSTRAP_SERVERS
+    kafka: Kafka = None
+
+    @property
+    def settings(self) -> dict[str, str]:
+        """The parsed `--kafka`. Raises SettingsError."""
+        return kafka_settings(self.kafka)
+
+    def transport(self, client: "Client" = "kafka-python") -> "AbstractContextManager[Transport]":
+        """Returns a transport for one block."""
+        from totalorder.kafka.factory import transport_of
+
+        return closing(transport_of(client)(self.bootstrap_servers, self.settings))
+
+    @contextmanager
+    def admin(self) -> "Iterator[Admin]":
+        """Yields an admin client, and translates kafka-python's errors in the block."""
+        from totalorder.kafka.kafka_python import clients
+
+        servers = self.bootstrap_servers
+        with clients.kafka_errors(servers), clients.admin(servers, self.settings) as admin:
+            yield admin
+
+
+@dataclass(frozen=True)
+class Connection(Cluster):
+    """The options for reaching a domain. Help lists `--domain` first, because the other fields are keyword-only."""
+
+    domain: Domain = DEFAULT_DOMAIN
+
+    @property
+    def arguments(self) -> dict[str, Any]:
+        """The options as the keyword arguments of a Subscriber. Raises SettingsError."""
+        return {"domain": self.domain, "bootstrap_servers": self.bootstrap_servers, "kafka": self.settings}
+
+
+DEFAULT_CLUSTER = Cluster()
+DEFAULT_CONNECTION = Connection()
 
 
 def pairs(flag: str, given: list[str] | None, *, form: str = "KEY=VALUE", example: str = "") -> dict[str, str]:

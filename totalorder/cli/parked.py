@@ -3,22 +3,13 @@
 import json
 import sys
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import closing, contextmanager
+from contextlib import contextmanager
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Annotated, NamedTuple, cast
 
 import typer
 
-from totalorder.cli.options import (
-    DEFAULT_BOOTSTRAP_SERVERS,
-    BootstrapServers,
-    ClientName,
-    Json,
-    Kafka,
-    kafka_settings,
-    option,
-    shown,
-)
+from totalorder.cli.options import DEFAULT_CLUSTER, ClientName, Cluster, Json, option, shown
 from totalorder.common.text import did_you_mean
 from totalorder.errors import Error, SettingsError, WireError
 
@@ -67,15 +58,12 @@ def register(app: typer.Typer) -> None:
 
 def create(
     topic: Annotated[str, typer.Argument(help="The Kafka topic.")],
-    bootstrap_servers: BootstrapServers = DEFAULT_BOOTSTRAP_SERVERS,
-    kafka: Kafka = None,
+    cluster: Cluster = DEFAULT_CLUSTER,
 ) -> None:
     """Creates a compacted topic with one partition."""
-    settings = kafka_settings(kafka)
+    from totalorder.kafka.kafka_python import replication, topic_creation as creation
 
-    from totalorder.kafka.kafka_python import clients as kafka_clients, replication, topic_creation as creation
-
-    with kafka_clients.kafka_errors(bootstrap_servers), kafka_clients.admin(bootstrap_servers, settings) as admin:
+    with cluster.admin() as admin:
         if topic in admin.list_topics():
             raise Error(f"Topic already exists: {topic}", remedy="Check that its cleanup.policy is compact.")
         # A subscriber whose clock is ahead must still be able to park an event.
@@ -88,12 +76,11 @@ def create(
 
 def list_(
     topic: Topic,
-    bootstrap_servers: BootstrapServers = DEFAULT_BOOTSTRAP_SERVERS,
-    kafka: Kafka = None,
+    cluster: Cluster = DEFAULT_CLUSTER,
     as_json: Json = False,
 ) -> None:
     """Reads the topic to its current end and changes nothing."""
-    with _transport(topic, bootstrap_servers, kafka) as transport:
+    with _transport(topic, cluster) as transport:
         entries = _chosen(_parked(transport, topic), topic, None)
         if as_json:
             for entry, parked in _with_payloads(transport, entries):
@@ -121,8 +108,7 @@ def replay(
         ),
     ] = False,
     client: ClientName = "kafka-python",
-    bootstrap_servers: BootstrapServers = DEFAULT_BOOTSTRAP_SERVERS,
-    kafka: Kafka = None,
+    cluster: Cluster = DEFAULT_CLUSTER,
 ) -> None:
     """Removes each event once its copy is durable. After a crash in between, the next replay only removes it."""
     _check_chosen(places, everything=everything)
@@ -131,7 +117,7 @@ def replay(
     from totalorder.cli.replay_readers import ReplayReaders
     from totalorder.cli.replay_targets import OtherSite, ReplayTargets
 
-    with _transport(topic, bootstrap_servers, kafka, client) as transport:
+    with _transport(topic, cluster, client) as transport:
         found = _parked(transport, topic)
         entries = _chosen(found, topic, places)
         readers = ReplayReaders(transport, (entry.about for entry in found.values()))
@@ -165,37 +151,30 @@ def drop(
     topic: Topic,
     places: Places = None,
     everything: Everything = False,
-    bootstrap_servers: BootstrapServers = DEFAULT_BOOTSTRAP_SERVERS,
-    kafka: Kafka = None,
+    cluster: Cluster = DEFAULT_CLUSTER,
 ) -> None:
     """Writes a tombstone for each event."""
     _check_chosen(places, everything=everything)
-    with _transport(topic, bootstrap_servers, kafka) as transport:
+    with _transport(topic, cluster) as transport:
         for entry in _chosen(_parked(transport, topic), topic, places):
             transport.send(entry.at, entry.about.key, None)
             print(f"{entry.where}: {_event(entry.about)} is dropped", flush=True)
 
 
 @contextmanager
-def _transport(
-    topic: str, bootstrap_servers: str, kafka: list[str] | None, client: str = "kafka-python"
-) -> "Iterator[Transport]":
-    settings = kafka_settings(kafka)
-
-    from totalorder.kafka.factory import CLIENTS, transport_of
+def _transport(topic: str, cluster: Cluster, client: str = "kafka-python") -> "Iterator[Transport]":
+    from totalorder.kafka.factory import CLIENTS
     from totalorder.subscriber.validation import check_choice
 
     check_choice("--client", client, *CLIENTS)
-    with closing(transport_of(cast("Client", client))(bootstrap_servers, settings)) as transport:
+    with cluster.transport(cast("Client", client)) as transport:
         if not transport.partitions(topic):
-            raise _absent(topic, bootstrap_servers, settings)
+            raise _absent(topic, cluster)
         yield transport
 
 
-def _absent(topic: str, bootstrap_servers: str, settings: dict[str, str]) -> Error:
-    from totalorder.kafka.kafka_python import clients as kafka_clients
-
-    with kafka_clients.kafka_errors(bootstrap_servers), kafka_clients.admin(bootstrap_servers, settings) as admin:
+def _absent(topic: str, cluster: Cluster) -> Error:
+    with cluster.admin() as admin:
         meant = did_you_mean(topic, admin.list_topics())
     return Error(f"There is no topic {topic}", remedy=f"{meant}Give the topic that was passed to run() as `park`.")
 

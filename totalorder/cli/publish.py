@@ -13,14 +13,7 @@ from typing import TYPE_CHECKING, Annotated, Any, cast
 import typer
 
 from totalorder.cli.lines import read_lines
-from totalorder.cli.options import (
-    DEFAULT_BOOTSTRAP_SERVERS,
-    BootstrapServers,
-    Json,
-    Kafka,
-    kafka_settings,
-    option,
-)
+from totalorder.cli.options import DEFAULT_CLUSTER, Cluster, Json, option
 from totalorder.common.text import did_you_mean
 from totalorder.common.user_input import user_path
 from totalorder.errors import Error, SettingsError
@@ -55,8 +48,7 @@ def run(
     header: Annotated[
         list[str] | None, option("--header -H NAME=VALUE", "Add this header to every event. Repeatable.")
     ] = None,
-    bootstrap_servers: BootstrapServers = DEFAULT_BOOTSTRAP_SERVERS,
-    kafka: Kafka = None,
+    cluster: Cluster = DEFAULT_CLUSTER,
     as_json: Json = False,
     raw: Annotated[
         bool, option("--raw", "Split the input at line feeds, and leave all other bytes unchanged.")
@@ -68,15 +60,15 @@ def run(
     if key_separator == "":
         raise SettingsError("--key-separator is empty", remedy="Give the text between key and value.")
     headers = [_header(text) for text in header or ()]
-    settings = kafka_settings(kafka)
+    settings = cluster.settings
 
     from totalorder.kafka.kafka_python import clients as kafka_clients
 
-    with _lines(file) as stream, kafka_clients.kafka_errors(bootstrap_servers):
-        _require_topic(topic, bootstrap_servers, settings)
+    with _lines(file) as stream, kafka_clients.kafka_errors(cluster.bootstrap_servers):
+        _require_topic(topic, cluster)
         if stream.isatty():
             print(f"Each line becomes an event of {topic}. Press Ctrl-D to finish.", file=sys.stderr, flush=True)
-        producer = kafka_clients.producer(bootstrap_servers, settings)
+        producer = kafka_clients.producer(cluster.bootstrap_servers, settings)
         try:
             lines = read_lines(stream, max_bytes=_max_line_bytes(settings), raw=raw)
             count = _publish(producer, topic, _records(lines, key, key_separator), headers)
@@ -133,11 +125,9 @@ def _records(
         yield own_key, value
 
 
-def _require_topic(topic: str, bootstrap_servers: str, settings: dict[str, str]) -> None:
+def _require_topic(topic: str, cluster: Cluster) -> None:
     """Checks that the topic exists. A producer would wait a minute for it, or create it if the brokers allow that."""
-    from totalorder.kafka.kafka_python import clients as kafka_clients
-
-    with kafka_clients.admin(bootstrap_servers, settings) as admin:
+    with cluster.admin() as admin:
         if topic not in (there := admin.list_topics()):
             raise Error(
                 f"There is no topic {topic!r}",

@@ -12,16 +12,12 @@ import typer
 
 from totalorder.cli.federation import Federation, MaxWait, describe, place_of, source_of
 from totalorder.cli.options import (
-    DEFAULT_BOOTSTRAP_SERVERS,
-    DEFAULT_DOMAIN,
-    BootstrapServers,
+    DEFAULT_CONNECTION,
     ClientName,
-    Domain,
+    Connection,
     Json,
-    Kafka,
     OnLost,
     Where,
-    kafka_settings,
     notice_if_slow,
     option,
 )
@@ -92,14 +88,12 @@ def run(
     client: ClientName = "kafka-python",
     federation: Federation = None,
     max_wait_ms: MaxWait = None,
-    domain: Domain = DEFAULT_DOMAIN,
-    bootstrap_servers: BootstrapServers = DEFAULT_BOOTSTRAP_SERVERS,
-    kafka: Kafka = None,
+    connection: Connection = DEFAULT_CONNECTION,
     as_json: Json = False,
     bookmarks: Bookmarks = False,
 ) -> None:
     """Print the events, then write the last position to stderr. This writes nothing to Kafka."""
-    settings = kafka_settings(kafka)
+    arguments = connection.arguments
     if follow and until is not None:
         raise SettingsError("--follow and --until exclude each other", remedy="Use one of them")
 
@@ -123,7 +117,7 @@ def run(
         log.setLevel(logging.INFO)
         first = place_of("--start", start, "earliest", "now")
         common: dict[str, Any] = {"where": where, "start": first, "until": end, "on_lost": on_lost}
-        source = f"at {', '.join(relays)}" if relays else f"in {describe(federation, domain, bootstrap_servers)}"
+        source = f"at {', '.join(relays)}" if relays else f"in {describe(federation, connection)}"
         with notice_if_slow(f"finding the start {source} … (Ctrl-C stops)"):
             if relays:
                 from totalorder.relay import RelayReader
@@ -137,7 +131,7 @@ def run(
                     pattern=pattern,
                     client=cast("Client", client),  # The Reader validates it.
                     max_wait_ms=max_wait_ms,
-                    **source_of(federation, domain, bootstrap_servers, settings),
+                    **source_of(federation, arguments),
                     live=live,
                     kafka_topics=kafka_topics or None,
                     **common,

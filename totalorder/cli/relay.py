@@ -10,19 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Literal, cast
 import typer
 
 from totalorder.cli.admin.metrics_options import LOOPBACK, MetricsHost, MetricsPort
-from totalorder.cli.options import (
-    DEFAULT_BOOTSTRAP_SERVERS,
-    DEFAULT_DOMAIN,
-    BootstrapServers,
-    ClientName,
-    Domain,
-    Json,
-    Kafka,
-    kafka_settings,
-    notice_if_slow,
-    option,
-    printable,
-)
+from totalorder.cli.options import DEFAULT_CONNECTION, ClientName, Connection, Json, notice_if_slow, option, printable
 from totalorder.common.extras import require
 from totalorder.errors import SettingsError
 
@@ -114,9 +102,7 @@ def run(
     client: ClientName = "kafka-python",
     metrics_port: MetricsPort = None,
     metrics_host: MetricsHost = LOOPBACK,
-    domain: Domain = DEFAULT_DOMAIN,
-    bootstrap_servers: BootstrapServers = DEFAULT_BOOTSTRAP_SERVERS,
-    kafka: Kafka = None,
+    connection: Connection = DEFAULT_CONNECTION,
 ) -> None:
     """Run a relay until SIGINT or SIGTERM."""
     require("relay")
@@ -168,7 +154,7 @@ def run(
         max_clients=max_clients,
         drain_s=drain_s,
     )
-    client_settings = kafka_settings(kafka)
+    arguments = connection.arguments
     feed: Feed
     if upstream:
         from totalorder.relay.server.upstream import UpstreamFeed
@@ -178,7 +164,7 @@ def run(
         from totalorder.relay.server.kafka import KafkaFeed
 
         library = cast("Literal['kafka-python', 'confluent']", client)  # The Reader checks it.
-        feed = KafkaFeed(domain, bootstrap_servers=bootstrap_servers, client=library, kafka=client_settings)
+        feed = KafkaFeed(client=library, **arguments)
     mesh = None
     if peer_listen is not None:
         mesh_settings = MeshSettings(
@@ -196,19 +182,19 @@ def run(
         from totalorder.relay.server.publisher import KafkaPublisher
 
         Relay.check(settings)
-        with notice_if_slow(f"Connecting to {', '.join(upstream or [bootstrap_servers])} ... (Ctrl-C stops)"):
+        with notice_if_slow(
+            f"Connecting to {', '.join(upstream or [connection.bootstrap_servers])} ... (Ctrl-C stops)"
+        ):
             await feed.open()
         publisher = None
         if publish:
-            publisher = KafkaPublisher(
-                domain, settings.publish, bootstrap_servers=bootstrap_servers, kafka=client_settings
-            )
+            publisher = KafkaPublisher(topics=settings.publish, **arguments)
         relay = Relay(settings, feed, source=mesh, publisher=publisher)
         if mesh is not None:
             mesh.on_replaced = relay.stop
         return relay
 
-    metrics = RelayMetrics(domain)
+    metrics = RelayMetrics(connection.domain)
 
     def announce(relay: Relay) -> None:
         metrics.watch(relay, relay.origin.domain)

@@ -8,19 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from totalorder.cli.federation import source_of
-from totalorder.cli.options import (
-    DEFAULT_BOOTSTRAP_SERVERS,
-    DEFAULT_DOMAIN,
-    BootstrapServers,
-    Domain,
-    Json,
-    Kafka,
-    json_line,
-    kafka_settings,
-    notice_if_slow,
-    option,
-    printable,
-)
+from totalorder.cli.options import DEFAULT_CONNECTION, Connection, Json, json_line, notice_if_slow, option, printable
 
 if TYPE_CHECKING:
     from totalorder.service.commands.channel import Report
@@ -92,13 +80,11 @@ def compare(
     timeout_s: Timeout = 30.0,
     federation: Federation = None,
     home: Home = None,
-    domain: Domain = DEFAULT_DOMAIN,
-    bootstrap_servers: BootstrapServers = DEFAULT_BOOTSTRAP_SERVERS,
-    kafka: Kafka = None,
+    connection: Connection = DEFAULT_CONNECTION,
     as_json: Json = False,
 ) -> None:
     """Runs a comparison, and prints its result."""
-    where = source_of(federation, domain, bootstrap_servers, kafka_settings(kafka))
+    where = source_of(federation, connection.arguments)
     chosen = replicas.replace(",", " ").split()
 
     from totalorder.service.commands import comparison as commands
@@ -124,13 +110,11 @@ def check_backup(
     replica: Annotated[str, option("--replica NAME", "The new replica's name, such as us.")],
     topic: Topic = None,
     federation: Federation = None,
-    domain: Domain = DEFAULT_DOMAIN,
-    bootstrap_servers: BootstrapServers = DEFAULT_BOOTSTRAP_SERVERS,
-    kafka: Kafka = None,
+    connection: Connection = DEFAULT_CONNECTION,
     as_json: Json = False,
 ) -> None:
     """Checks a restored database, and prints how to start a replica on it."""
-    where = source_of(federation, domain, bootstrap_servers, kafka_settings(kafka))
+    where = source_of(federation, connection.arguments)
 
     from totalorder.service.commands import backups
 
@@ -151,13 +135,11 @@ def switch(
     timeout_s: Timeout = 30.0,
     federation: Federation = None,
     home: Home = None,
-    domain: Domain = DEFAULT_DOMAIN,
-    bootstrap_servers: BootstrapServers = DEFAULT_BOOTSTRAP_SERVERS,
-    kafka: Kafka = None,
+    connection: Connection = DEFAULT_CONNECTION,
     as_json: Json = False,
 ) -> None:
     """Switches the rules, and prints which replicas have confirmed that."""
-    where = source_of(federation, domain, bootstrap_servers, kafka_settings(kafka))
+    where = source_of(federation, connection.arguments)
 
     from totalorder.service.commands import comparison as commands
 
@@ -180,15 +162,13 @@ def switch(
 def resume_outputs(
     name: Name,
     after: Annotated[int, option("--after N", "The number of the last published output.", min=0)],
-    domain: Domain = DEFAULT_DOMAIN,
-    bootstrap_servers: BootstrapServers = DEFAULT_BOOTSTRAP_SERVERS,
-    kafka: Kafka = None,
+    connection: Connection = DEFAULT_CONNECTION,
     as_json: Json = False,
 ) -> None:
     """Sets the progress of the outputs, and prints the earlier one."""
     from totalorder.service.bookkeeping import progress
 
-    earlier = progress.resume(name, after, domain, bootstrap_servers, kafka_settings(kafka))
+    earlier = progress.resume(name, after, connection.domain, connection.bootstrap_servers, connection.settings)
     if as_json:
         print(json_line({"number": after, "earlier": earlier.number}))
     else:
@@ -200,12 +180,10 @@ def fail(
     timeout_s: Timeout = 30.0,
     federation: Federation = None,
     home: Home = None,
-    domain: Domain = DEFAULT_DOMAIN,
-    bootstrap_servers: BootstrapServers = DEFAULT_BOOTSTRAP_SERVERS,
-    kafka: Kafka = None,
+    connection: Connection = DEFAULT_CONNECTION,
 ) -> None:
     """Publishes a verdict, and prints whether the replicas have continued."""
-    where = source_of(federation, domain, bootstrap_servers, kafka_settings(kafka))
+    where = source_of(federation, connection.arguments)
 
     from totalorder.service.commands import history as commands
 
@@ -226,12 +204,10 @@ def trust(
     timeout_s: Timeout = 30.0,
     federation: Federation = None,
     home: Home = None,
-    domain: Domain = DEFAULT_DOMAIN,
-    bootstrap_servers: BootstrapServers = DEFAULT_BOOTSTRAP_SERVERS,
-    kafka: Kafka = None,
+    connection: Connection = DEFAULT_CONNECTION,
 ) -> None:
     """Reverses a dispute."""
-    where = source_of(federation, domain, bootstrap_servers, kafka_settings(kafka))
+    where = source_of(federation, connection.arguments)
 
     from totalorder.service.commands import history as commands
 
@@ -266,11 +242,9 @@ def _releasing(kind: str) -> Callable[..., None]:
         ids: Ids,
         federation: Federation = None,
         home: Home = None,
-        domain: Domain = DEFAULT_DOMAIN,
-        bootstrap_servers: BootstrapServers = DEFAULT_BOOTSTRAP_SERVERS,
-        kafka: Kafka = None,
+        connection: Connection = DEFAULT_CONNECTION,
     ) -> None:
-        where = source_of(federation, domain, bootstrap_servers, kafka_settings(kafka))
+        where = source_of(federation, connection.arguments)
 
         from totalorder.service.commands import history as commands
 

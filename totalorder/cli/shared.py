@@ -2,6 +2,7 @@
 
 Every path option expands `~`. Every command with `--kafka` also takes `--kafka-config`, TOTALORDER_KAFKA_CONFIG and
 TOTALORDER_KAFKA. The jobs declare `--kafka-config` themselves, because their settings file can name it too.
+A parameter whose default is a `Cluster` or a `Connection` becomes one option for each field.
 """
 
 import functools
@@ -9,12 +10,13 @@ import inspect
 import json
 import os
 from collections.abc import Callable
+from dataclasses import fields
 from pathlib import Path
 from typing import Annotated, Any
 
 import typer
 
-from totalorder.cli.options import option
+from totalorder.cli.options import Cluster, option
 from totalorder.common.user_input import user_path
 from totalorder.errors import SettingsError
 
@@ -37,7 +39,15 @@ def add_shared_options(app: typer.Typer) -> None:
 
 def _wrapped(function: Callable[..., Any]) -> Callable[..., Any]:
     signature = inspect.signature(function, eval_str=True)
-    names = signature.parameters
+    names: dict[str, inspect.Parameter] = {}
+    groups: dict[str, type[Cluster]] = {}
+    for name, found in signature.parameters.items():
+        if isinstance(found.default, Cluster):
+            groups[name] = type(found.default)
+            names.update(inspect.signature(groups[name]).parameters)
+        else:
+            names[name] = found
+
     adds_file = "kafka" in names and "kafka_config" not in names
     own_context = next((name for name, found in names.items() if found.annotation is typer.Context), None)
 
@@ -46,6 +56,8 @@ def _wrapped(function: Callable[..., Any]) -> Callable[..., Any]:
         if adds_file:
             context = values[own_context] if own_context else values.pop("context")
             _complete_kafka(values, values.pop("kafka_config"), context)
+        for name, group in groups.items():
+            values[name] = group(**{field.name: values.pop(field.name) for field in fields(group)})
         return function(**{name: _expanded(value) for name, value in values.items()})
 
     if adds_file:

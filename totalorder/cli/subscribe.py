@@ -14,21 +14,17 @@ import typer
 
 from totalorder.cli.federation import Federation, Home, MaxWait, describe, place_of, source_of, with_site
 from totalorder.cli.options import (
-    DEFAULT_BOOTSTRAP_SERVERS,
-    DEFAULT_DOMAIN,
-    BootstrapServers,
+    DEFAULT_CONNECTION,
     ClientName,
+    Connection,
     ControlKeyFile,
-    Domain,
     Json,
-    Kafka,
     Lease,
     OnLost,
     Receipts,
     Standby,
     StartTimeout,
     Where,
-    kafka_settings,
     logging_to,
     notice_if_slow,
     option,
@@ -145,9 +141,7 @@ def run(
     federation: Federation = None,
     home: Home = None,
     max_wait_ms: MaxWait = None,
-    domain: Domain = DEFAULT_DOMAIN,
-    bootstrap_servers: BootstrapServers = DEFAULT_BOOTSTRAP_SERVERS,
-    kafka: Kafka = None,
+    connection: Connection = DEFAULT_CONNECTION,
     control_key_file: ControlKeyFile = None,
     as_json: Json = False,
     bookmarks: Bookmarks = False,
@@ -156,7 +150,7 @@ def run(
     if new and start.strip().lower() not in ("saved", "now"):
         raise SettingsError("--new and --start cannot be combined", remedy="--new means --start now. Give only one")
     start = "now" if new else start
-    settings = kafka_settings(kafka)
+    arguments = connection.arguments
 
     from totalorder.settings.control_keys import read_keys
     from totalorder.subscriber import Subscriber
@@ -166,9 +160,7 @@ def run(
         awaited = "the active process to stop, or for the sequencer" if standby else "the sequencer"
         if group is not None:
             awaited = f"the group's consumers to stop, or for {awaited}"
-        with notice_if_slow(
-            f"waiting for {awaited} of {describe(federation, domain, bootstrap_servers)} … (Ctrl-C to stop)"
-        ):
+        with notice_if_slow(f"waiting for {awaited} of {describe(federation, connection)} … (Ctrl-C to stop)"):
             subscriber = Subscriber(
                 topics or None,
                 pattern=pattern,
@@ -188,7 +180,7 @@ def run(
                 control_key=control_key,
                 home=home,
                 max_wait_ms=max_wait_ms,
-                **source_of(federation, domain, bootstrap_servers, settings),
+                **source_of(federation, arguments),
             )
         log.setLevel(logging.INFO)
         with subscriber:

@@ -23,6 +23,7 @@ from service_life.plan import Service, has_replicas
 from service_life.state_writer import Committed, SimStateWriter
 from totalorder.cli import parked
 from totalorder.cli.admin import subscriptions
+from totalorder.cli.shared import add_shared_options
 from totalorder.kafka.builtin import live_transport, transport as builtin
 from totalorder.kafka.transport import Partition
 from totalorder.sinks.trace.timeline import Delivery
@@ -230,4 +231,5 @@ def _commands():
     app = typer.Typer()
     subscriptions.register(app)
     parked.register(app)
+    add_shared_options(app)
     return typer.main.get_command(app)

@@ -8,7 +8,7 @@ import pytest
 import typer
 
 from totalorder.cli.app import build_app
-from totalorder.cli.options import DEFAULT_BOOTSTRAP_SERVERS, BootstrapServers, Kafka, kafka_settings
+from totalorder.cli.options import DEFAULT_BOOTSTRAP_SERVERS, DEFAULT_CLUSTER, Cluster
 from totalorder.cli.shared import add_shared_options
 from totalorder.config import load_settings
 from totalorder.errors import Error, SettingsError
@@ -44,8 +44,8 @@ def of_client(*words):
     app = typer.Typer()
 
     @app.command()
-    def run(bootstrap_servers: BootstrapServers = DEFAULT_BOOTSTRAP_SERVERS, kafka: Kafka = None):
-        return bootstrap_servers, kafka_settings(kafka)
+    def run(cluster: Cluster = DEFAULT_CLUSTER):
+        return cluster.bootstrap_servers, cluster.settings
 
     add_shared_options(app)
     return app(list(words), standalone_mode=False)

@@ -10,17 +10,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from totalorder.cli.options import (
-    DEFAULT_BOOTSTRAP_SERVERS,
-    DEFAULT_DOMAIN,
-    BootstrapServers,
-    Domain,
-    Json,
-    Kafka,
-    kafka_settings,
-    option,
-    printable,
-)
+from totalorder.cli.options import DEFAULT_CONNECTION, Connection, Json, option, printable
 from totalorder.errors import Error, SettingsError
 from totalorder.kafka.scan import records_of
 
@@ -58,9 +48,7 @@ def run(
         ),
     ] = None,
     grants: Annotated[bool, option("--grants", "Show the grants topic instead of stamps.")] = False,
-    domain: Domain = DEFAULT_DOMAIN,
-    bootstrap_servers: BootstrapServers = DEFAULT_BOOTSTRAP_SERVERS,
-    kafka: Kafka = None,
+    connection: Connection = DEFAULT_CONNECTION,
     as_json: Json = False,
 ) -> None:
     """Reads from `--from`, or from the oldest record, to the current end. Changes nothing."""
@@ -73,16 +61,13 @@ def run(
         raise SettingsError(
             "--max and --last cannot be combined", remedy="Use --max for the oldest, or --last for the newest"
         )
-    settings = kafka_settings(kafka)
 
     from rich.console import Console
 
-    from totalorder.kafka.builtin.transport import BuiltinTransport
     from totalorder.sequencer.wire.names import DomainTopics
 
-    names = DomainTopics(domain=domain)
-    transport = BuiltinTransport(bootstrap_servers, settings)
-    try:
+    names = DomainTopics(domain=connection.domain)
+    with connection.transport() as transport:
         console = Console(soft_wrap=True, highlight=False)
         if grants:
             (at,) = _partitions(transport, names.grants, 0)
@@ -91,12 +76,10 @@ def run(
             )
         else:
             read = [
-                _batches(records_of(transport, at, from_offset), domain, at.number)
+                _batches(records_of(transport, at, from_offset), names.domain, at.number)
                 for at in _partitions(transport, names.stamps, partition)
             ]
             _show_batches(console, _some(_with_frontiers(_by_batch(read)), limit, last), as_json=as_json)
-    finally:
-        transport.close()
 
 
 def _some[T](all_: Iterator[T], limit: int | None, last: int | None) -> Iterable[T]:

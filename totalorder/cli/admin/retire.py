@@ -9,18 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from totalorder.cli.options import (
-    DEFAULT_BOOTSTRAP_SERVERS,
-    DEFAULT_DOMAIN,
-    BootstrapServers,
-    ControlKeyFile,
-    Domain,
-    Json,
-    Kafka,
-    ResponseTimeout,
-    kafka_settings,
-    notice_if_slow,
-)
+from totalorder.cli.options import DEFAULT_CONNECTION, Connection, ControlKeyFile, Json, ResponseTimeout, notice_if_slow
 from totalorder.common.text import did_you_mean
 from totalorder.errors import Error, SequencerUnavailable, SettingsError, WireError
 
@@ -44,45 +33,34 @@ def register(app: typer.Typer) -> None:
 def run(
     topic: Annotated[str, typer.Argument(metavar="TOPIC", help="The Kafka topic. It is not deleted from Kafka.")],
     wait_s: ResponseTimeout = 30.0,
-    domain: Domain = DEFAULT_DOMAIN,
-    bootstrap_servers: BootstrapServers = DEFAULT_BOOTSTRAP_SERVERS,
-    kafka: Kafka = None,
+    connection: Connection = DEFAULT_CONNECTION,
     control_key_file: ControlKeyFile = None,
     as_json: Json = False,
 ) -> None:
     """Checks that the job runs, writes a request to the control topic, and waits for the response."""
-    settings = kafka_settings(kafka)
-
-    from totalorder.kafka.builtin.transport import BuiltinTransport
     from totalorder.sequencer.wire.names import DomainTopics
     from totalorder.sequencer.wire.signing import RETIRE
     from totalorder.settings.control_keys import read_signatures
 
-    names = DomainTopics(domain=domain)
+    names = DomainTopics(domain=connection.domain)
     if topic in names.own():
         raise SettingsError(f"{topic} is an internal topic of the domain", remedy="Name an event topic.")
-    signatures = read_signatures(control_key_file, domain)
+    signatures = read_signatures(control_key_file, names.domain)
     signer = signatures.signer(RETIRE) if signatures else None
-    topic_id = _id_of(topic, bootstrap_servers, settings)
-    transport = BuiltinTransport(bootstrap_servers, settings)
-    try:
-        with notice_if_slow(f"Waiting for the sequencer of domain {domain} …"):
-            _require_job(transport, names, topic, max(wait_s, _LEAST_CHECK_S))
-            answer = _request_retirement(transport, names, topic, topic_id, wait_s, signer)
-    finally:
-        transport.close()
+    topic_id = _id_of(topic, connection)
+    with connection.transport() as transport, notice_if_slow(f"Waiting for the sequencer of domain {names.domain} …"):
+        _require_job(transport, names, topic, max(wait_s, _LEAST_CHECK_S))
+        answer = _request_retirement(transport, names, topic, topic_id, wait_s, signer)
     _show(answer, as_json=as_json)
 
 
-def _id_of(topic: str, bootstrap_servers: str, settings: dict[str, str]) -> str:
-    from totalorder.kafka.kafka_python import clients as kafka_clients
-
-    with kafka_clients.kafka_errors(bootstrap_servers), kafka_clients.admin(bootstrap_servers, settings) as admin:
+def _id_of(topic: str, connection: Connection) -> str:
+    with connection.admin() as admin:
         (found,) = admin.describe_topics([topic])
         there = admin.list_topics() if found["error_code"] else ()
     if found["error_code"]:
         raise Error(
-            f"There is no topic {topic!r} on {bootstrap_servers}",
+            f"There is no topic {topic!r} on {connection.bootstrap_servers}",
             remedy=f"{did_you_mean(topic, there)}Check its name. The job retires deleted topics automatically.",
         )
     return str(found["topic_id"])

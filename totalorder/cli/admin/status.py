@@ -10,19 +10,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from totalorder.cli.admin.metrics_options import LOOPBACK, MetricsHost, MetricsPort
-from totalorder.cli.options import (
-    DEFAULT_BOOTSTRAP_SERVERS,
-    DEFAULT_DOMAIN,
-    BootstrapServers,
-    Domain,
-    Json,
-    Kafka,
-    json_line,
-    kafka_settings,
-    notice_if_slow,
-    option,
-    printable,
-)
+from totalorder.cli.options import DEFAULT_CONNECTION, Connection, Json, json_line, notice_if_slow, option, printable
 from totalorder.errors import Error, SettingsError
 
 if TYPE_CHECKING:
@@ -49,13 +37,10 @@ def run(
     max_lag_s: Annotated[float, option("--max-lag-s", "A longer wait of an event counts as a problem.", min=0)] = 30.0,
     metrics_port: MetricsPort = None,
     metrics_host: MetricsHost = LOOPBACK,
-    domain: Domain = DEFAULT_DOMAIN,
-    bootstrap_servers: BootstrapServers = DEFAULT_BOOTSTRAP_SERVERS,
-    kafka: Kafka = None,
+    connection: Connection = DEFAULT_CONNECTION,
     as_json: Json = False,
 ) -> None:
     """Prints the status once or repeatedly. With `--metrics-port` and no `--watch`, it prints only changes."""
-    settings = kafka_settings(kafka)
     if not (interval_s >= 1 and max_lag_s >= 0):
         raise SettingsError("Invalid number: --interval-s and --max-lag-s cannot be nan", remedy="Give seconds")
 
@@ -63,11 +48,11 @@ def run(
     from totalorder.monitoring.observer import DomainObserver
     from totalorder.sites.status import federation_ids
 
-    probe = KafkaProbe(bootstrap_servers, settings)
-    observer = DomainObserver(probe, domain, federation_ids=federation_ids, max_lag_s=max_lag_s)
+    probe = KafkaProbe(connection.bootstrap_servers, connection.settings)
+    observer = DomainObserver(probe, connection.domain, federation_ids=federation_ids, max_lag_s=max_lag_s)
     with closing(observer), ExitStack() as stack:
         if not watch and metrics_port is None:
-            with notice_if_slow(f"Checking domain {domain} on {bootstrap_servers} …"):
+            with notice_if_slow(f"Checking domain {connection.domain} on {connection.bootstrap_servers} …"):
                 status = observer.status()
             _show(status, as_json=as_json)
             raise typer.Exit(1 if status.problems else 0)
@@ -75,7 +60,7 @@ def run(
         from totalorder.monitoring.domain_metrics import StatusMetrics
         from totalorder.monitoring.server import serving
 
-        metrics = StatusMetrics(domain)
+        metrics = StatusMetrics(connection.domain)
         if metrics_port is not None:
             stack.enter_context(serving(metrics, metrics_port, metrics_host))
         signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))

@@ -13,17 +13,13 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from totalorder.cli.options import (
-    DEFAULT_BOOTSTRAP_SERVERS,
-    DEFAULT_DOMAIN,
-    BootstrapServers,
+    DEFAULT_CONNECTION,
+    Connection,
     ControlKeyFile,
-    Domain,
     Json,
-    Kafka,
     ResponseTimeout,
     escape_controls,
     json_line,
-    kafka_settings,
     notice_if_slow,
     option,
     place_of,
@@ -91,14 +87,12 @@ def reset(
         bool, option("--receipts/--no-receipts", "Record the skipped events for the lineage tables.")
     ] = True,
     timeout_s: Annotated[float, option("--timeout SECONDS", "Wait this long for the sequencer.", min=0.1)] = 30.0,
-    domain: Domain = DEFAULT_DOMAIN,
-    bootstrap_servers: BootstrapServers = DEFAULT_BOOTSTRAP_SERVERS,
-    kafka: Kafka = None,
+    connection: Connection = DEFAULT_CONNECTION,
     control_key_file: ControlKeyFile = None,
     as_json: Json = False,
 ) -> None:
     """Plans a reset, applies it unless `check` is set, and prints its counts."""
-    settings = kafka_settings(kafka)
+    settings = connection.settings
     if (to is not None) + len(skip or ()) != 1:
         raise SettingsError(
             "Give either --to or one --skip", remedy="For example: --to published:2026-11-30T18:00Z --check"
@@ -117,30 +111,29 @@ def reset(
     from totalorder.subscriber.options import Options
     from totalorder.subscriber.validation import check_name
 
-    check_name(id, domain)
+    check_name(id, connection.domain)
     target = Location.parse(skip[0]) if skip else place_of("--to", to or "", "earliest", "now")
-    connect = partial(BuiltinTransport, bootstrap_servers, settings, prompt=DomainTopics(domain=domain).own())
+    names = DomainTopics(domain=connection.domain)
+    connect = partial(BuiltinTransport, connection.bootstrap_servers, settings, prompt=names.own())
     run = procedure.check if check else partial(procedure.reset, force=force)
 
     opened: AbstractContextManager[PositionStore | None] = open_store(database)
     if position_topic is not None:
-        opened = open_topic(position_topic, position_servers or bootstrap_servers, settings)
+        opened = open_topic(position_topic, position_servers or connection.bootstrap_servers, settings)
 
-    with opened as store, notice_if_slow(f"Waiting for the stamps of domain {domain} …"):
+    with opened as store, notice_if_slow(f"Waiting for the stamps of domain {names.domain} …"):
         options = Options(
             topics=None,
             start="saved",
             id=id,
-            domain=domain,
-            bootstrap_servers=bootstrap_servers,
-            kafka=settings,
+            **connection.arguments,
             positions=store,
             receipts=receipts,
             control_key=read_keys(control_key_file)[0] if control_key_file else None,
             start_timeout_s=timeout_s,
         )
         with closing(connect()) as transport:
-            _check_not_federated(transport, DomainTopics(domain=domain), id, "reset")
+            _check_not_federated(transport, names, id, "reset")
         result = run(connect, options, target)
 
     if as_json:
@@ -215,23 +208,19 @@ def _reset_warnings(result: "Result", *, is_applied: bool) -> Iterator[str]:
 def end(
     id: Annotated[str, typer.Argument(metavar="ID", help="The subscriber id.")],  # noqa: A002
     wait_s: ResponseTimeout = 30.0,
-    domain: Domain = DEFAULT_DOMAIN,
-    bootstrap_servers: BootstrapServers = DEFAULT_BOOTSTRAP_SERVERS,
-    kafka: Kafka = None,
+    connection: Connection = DEFAULT_CONNECTION,
     control_key_file: ControlKeyFile = None,
     as_json: Json = False,
 ) -> None:
     """Unsubscribes in the id's name, and waits for the response."""
-    settings = kafka_settings(kafka)
-
-    from totalorder.kafka.builtin.transport import BuiltinTransport
     from totalorder.sequencer.wire.control import Ended
     from totalorder.sequencer.wire.names import DomainTopics
     from totalorder.settings.control_keys import read_signatures
 
-    names, signatures = DomainTopics(domain=domain), read_signatures(control_key_file, domain)
-    with closing(BuiltinTransport(bootstrap_servers, settings)) as transport:
-        with notice_if_slow(f"Waiting for the sequencer of domain {domain} …"):
+    names = DomainTopics(domain=connection.domain)
+    signatures = read_signatures(control_key_file, names.domain)
+    with connection.transport() as transport:
+        with notice_if_slow(f"Waiting for the sequencer of domain {names.domain} …"):
             _check_not_federated(transport, names, id, "end")
             ended, grants_end = _newest_change(transport, names, id)
             if not isinstance(ended, Ended) or ended.reason == "expired":

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from totalorder.cli.admin import repair, retire
-from totalorder.cli.options import DEFAULT_BOOTSTRAP_SERVERS, BootstrapServers, Json, Kafka, kafka_settings, option
+from totalorder.cli.options import DEFAULT_CLUSTER, Cluster, Json, option
 from totalorder.errors import Error, SettingsError
 
 if TYPE_CHECKING:
@@ -41,19 +41,14 @@ def run(
     context: typer.Context,
     create: Annotated[list[str] | None, option("--create NAME[:PARTITIONS]", "Create this topic. Repeatable.")] = None,
     everything: Annotated[bool, option("--all", "List Kafka's internal topics too.")] = False,
-    bootstrap_servers: BootstrapServers = DEFAULT_BOOTSTRAP_SERVERS,
-    kafka: Kafka = None,
+    cluster: Cluster = DEFAULT_CLUSTER,
     as_json: Json = False,
 ) -> None:
     """Creates the requested topics, then lists all topics."""
     if context.invoked_subcommand is not None:
         return
     wanted = dict(_name_and_partitions(text) for text in create or ())
-    settings = kafka_settings(kafka)
-
-    from totalorder.kafka.kafka_python import clients as kafka_clients
-
-    with kafka_clients.kafka_errors(bootstrap_servers), kafka_clients.admin(bootstrap_servers, settings) as admin:
+    with cluster.admin() as admin:
         if wanted:
             _create(admin, wanted)
         topics = _describe(admin, internal=everything)
@@ -63,7 +58,7 @@ def run(
     else:
         for name, partitions in wanted.items():
             print(f"Created {name} with {partitions} partition{'' if partitions == 1 else 's'}.")
-        _show(topics, bootstrap_servers)
+        _show(topics, cluster.bootstrap_servers)
 
 
 def _name_and_partitions(text: str) -> tuple[str, int]:

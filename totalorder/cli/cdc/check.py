@@ -1,22 +1,12 @@
 """`totalorder cdc check`: names each connector setting, topic and table that would not work."""
 
 import sys
-from contextlib import closing
 from typing import Annotated
 
 import typer
 
 from totalorder.cli.cdc.options import ExcludedColumns, ExcludedTables
-from totalorder.cli.options import (
-    DEFAULT_BOOTSTRAP_SERVERS,
-    DEFAULT_DOMAIN,
-    BootstrapServers,
-    Domain,
-    Kafka,
-    escape_controls,
-    kafka_settings,
-    option,
-)
+from totalorder.cli.options import DEFAULT_CONNECTION, Connection, escape_controls, option
 from totalorder.common.extras import require
 from totalorder.common.user_input import read_text, text_of
 from totalorder.errors import SettingsError
@@ -55,9 +45,7 @@ def run(
     ] = None,
     excluded_tables: ExcludedTables = None,
     excluded_columns: ExcludedColumns = None,
-    domain: Domain = DEFAULT_DOMAIN,
-    bootstrap_servers: BootstrapServers = DEFAULT_BOOTSTRAP_SERVERS,
-    kafka: Kafka = None,
+    connection: Connection = DEFAULT_CONNECTION,
 ) -> None:
     """Prints one line per finding."""
     require("cdc")
@@ -65,8 +53,6 @@ def run(
     from totalorder.cdc.source.databases import check_databases
     from totalorder.cdc.source.selection import Selection
     from totalorder.cdc.topics import checked_tables
-    from totalorder.kafka.factory import transport_of
-    from totalorder.kafka.kafka_python import clients
     from totalorder.kafka.kafka_python.domain_topics import DomainTopicList
 
     settings = {key: value for name in connector or () for key, value in parse_settings(_read(name), name).items()}
@@ -78,7 +64,7 @@ def run(
     selection = Selection(
         tables=tables or (), excluded_tables=excluded_tables or (), excluded_columns=excluded_columns or ()
     )
-    client, problems, has_database = kafka_settings(kafka), 0, source is not None or to is not None
+    client, problems, has_database = connection.settings, 0, source is not None or to is not None
 
     def report(*findings: Finding) -> None:
         nonlocal problems
@@ -101,13 +87,14 @@ def run(
         chosen = checked_tables({prefix: tables})[prefix] if tables else []
     report(*check_tables(settings, chosen))
     if prefix:
-        with closing(transport_of("kafka-python")(bootstrap_servers, client)) as transport:
+        with connection.transport() as transport:
             if not has_database and not tables:
-                with clients.kafka_errors(bootstrap_servers), clients.admin(bootstrap_servers, client) as admin:
+                with connection.admin() as admin:
                     topics = [topic for topic in admin.list_topics() if topic.startswith(f"{prefix}.")]
                 names = (topic.removeprefix(f"{prefix}.") for topic in topics)
                 chosen = sorted(name for name in names if "." in name and not selection.excludes(name))
-            read = DomainTopicList(domain, bootstrap_servers, client).look_up(transport)
+            domain = connection.domain
+            read = DomainTopicList(domain, connection.bootstrap_servers, client).look_up(transport)
             if read is None:
                 report(Finding(f"The topics of domain {domain!r} are unknown until its sequencer has run", False))
             elif read.topic_by not in (None, "topic"):

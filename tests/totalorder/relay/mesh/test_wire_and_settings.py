@@ -13,6 +13,7 @@ from relay_mesh.certificates import BOTH_ENDS, Authority
 from typer.testing import CliRunner
 
 from totalorder.cli.relay import register
+from totalorder.cli.shared import add_shared_options
 from totalorder.errors import SettingsError, WireError
 from totalorder.relay.core.spans import EventEntry, LiveEntry, LiveSpan, LossEntry, Span
 from totalorder.relay.mesh import wire
@@ -197,6 +198,7 @@ def test_the_documented_commands_make_usable_certificates(tmp_path):
 def test_the_command_checks_the_mesh_flags_before_it_connects(flags, message):
     app = typer.Typer()
     register(app)
+    add_shared_options(app)
     result = CliRunner().invoke(app, ["relay", "--bootstrap-servers", "127.0.0.1:1", *flags])
     assert isinstance(result.exception, SettingsError)
     assert message in result.exception.what
