@@ -15,7 +15,6 @@ import typer
 from totalorder.cli.lines import read_lines
 from totalorder.cli.options import DEFAULT_CLUSTER, Cluster, Json, option
 from totalorder.common.text import did_you_mean
-from totalorder.common.user_input import user_path
 from totalorder.errors import Error, SettingsError
 
 if TYPE_CHECKING:
@@ -98,7 +97,7 @@ def _lines(file: Path | None) -> Iterator[BufferedIOBase]:
         yield cast("BufferedIOBase", sys.stdin.buffer)
         return
     try:
-        opened = user_path(file).open("rb")
+        opened = file.open("rb")
     except OSError as error:
         raise SettingsError(f"The file {file} cannot be read: {error.strerror}", remedy="Correct its path.") from error
     with opened:

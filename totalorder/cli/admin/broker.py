@@ -44,10 +44,8 @@ def run(
     ] = 1,
 ) -> None:
     """Starts the broker, prints its address, and waits for Ctrl-C, SIGTERM, SIGHUP or the broker's exit."""
-    from totalorder.common.user_input import user_path
     from totalorder.local.broker import LocalBroker, is_port_free
 
-    data_dir = None if data_dir is None else user_path(data_dir)
     if port is None and all(is_port_free(_USUAL_PORT + index) for index in range(nodes)):
         port = _USUAL_PORT
     signal.signal(signal.SIGTERM, signal.default_int_handler)

@@ -23,7 +23,6 @@ from totalorder.cli.jobs.tables import (
 )
 from totalorder.cli.options import Json, escape_controls, json_line, notice_if_slow, option, pairs
 from totalorder.common.text import few, time_text
-from totalorder.common.user_input import user_path
 from totalorder.errors import SettingsError
 
 if TYPE_CHECKING:
@@ -130,7 +129,6 @@ def run(
     tables, conf = located(config, tables, spark)
     # Validate as much as possible before starting Spark, which takes seconds.
     values = parameters(param)
-    html = None if html is None else user_path(html)
     _check_report(html)
     if only and sql:
         raise SettingsError(
@@ -140,7 +138,7 @@ def run(
     from totalorder.sinks.audit.definitions import check_values, choose, read_audit
     from totalorder.sinks.audit.verdicts import violated
 
-    asked = [read_audit(user_path(path)) for path in sql] if sql else choose(only or ())
+    asked = [read_audit(path) for path in sql] if sql else choose(only or ())
     check_values({f"the audit {audit.name}": audit.parameters for audit in asked}, values)
     with lazy_session(tables, conf) as (root, session):
         from totalorder.sinks.audit.evidence import Evidence
