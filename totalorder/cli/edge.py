@@ -1,6 +1,9 @@
 """`totalorder edge`: run and inspect the members of an edge group."""
 
+import json
+import logging
 import sys
+import time
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Annotated, Any, Literal
@@ -71,7 +74,6 @@ def run(
     """
     require("edge")
     import asyncio
-    import logging
 
     from totalorder.edge.group import EdgeGroup
     from totalorder.edge.monitor import LOG
@@ -131,8 +133,6 @@ def status(directory: Directory, as_json: Json = False) -> None:
 
     The exit code is 1 if the member is not running.
     """
-    import json
-
     from totalorder.edge.directory import read_status
 
     found = read_status(directory)
@@ -154,8 +154,6 @@ def _duration(seconds: float) -> str:
 
 
 def _state(status: dict[str, Any]) -> str:
-    import time
-
     state, age_s = "running" if status["running"] else "not running", time.time() - status["time"]
     if status["running"] and "monotonic_s" in status:  # That clock never steps, but it restarts with the machine.
         age_s = time.monotonic() - status["monotonic_s"]

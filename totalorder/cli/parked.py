@@ -5,6 +5,7 @@ import sys
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import asdict
+from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Annotated, NamedTuple, cast
 
 import typer
@@ -279,8 +280,6 @@ def _event(about: "DeadLetterHeader") -> str:
 
 
 def _text_line(where: str, about: "DeadLetterHeader") -> str:
-    from datetime import UTC, datetime
-
     try:
         when = datetime.fromtimestamp(about.parked_ms / 1000, UTC).isoformat(timespec="seconds")
     except OverflowError, ValueError, OSError:

@@ -4,6 +4,7 @@ import json
 import textwrap
 from collections import Counter, deque
 from collections.abc import Iterable, Iterator, Sequence
+from datetime import UTC, datetime
 from heapq import merge
 from itertools import groupby, islice
 from typing import TYPE_CHECKING, Annotated
@@ -23,6 +24,8 @@ if TYPE_CHECKING:
 
 _ENTRIES_SHOWN = 12
 _MAX_SHOWN = 20
+_Parts = list[tuple["StampedBatch", "Record"]]
+_Frontier = dict[tuple[str, int], int]
 
 
 def register(app: typer.Typer) -> None:
@@ -114,18 +117,12 @@ def _batches(records: Iterator["Record"], domain: str, partition: int) -> Iterat
             yield batch, record
 
 
-def _by_batch(
-    read: Sequence[Iterator[tuple["StampedBatch", "Record"]]],
-) -> Iterator[list[tuple["StampedBatch", "Record"]]]:
+def _by_batch(read: Sequence[Iterator[tuple["StampedBatch", "Record"]]]) -> Iterator[_Parts]:
     """Groups all partitions' parts of each batch. A batch that was rewritten appears again."""
     # Each partition is already in this order, but retention may make one start later than another.
     merged = merge(*read, key=lambda found: (found[0].batch, found[0].incarnation, found[0].partition))
     for _, found in groupby(merged, key=lambda found: found[0].batch):
         yield list(found)
-
-
-_Parts = list[tuple["StampedBatch", "Record"]]
-_Frontier = dict[tuple[str, int], int]
 
 
 def _with_frontiers(batches: Iterable[_Parts]) -> Iterator[tuple[_Parts, _Frontier]]:
@@ -206,8 +203,6 @@ def _stamps(batch: "StampedBatch") -> list[_Stamp]:
 
 def _show_batch(console: "Console", found: Sequence[tuple["StampedBatch", "Record"]]) -> None:
     """Prints the fields that all partitions of the batch share, then each partition's events."""
-    from datetime import UTC, datetime
-
     batch, _ = found[0]
     when = datetime.fromtimestamp(batch.time_ms / 1000, UTC).isoformat(timespec="milliseconds")
     console.print(f"[bold]batch {batch.batch}[/]  {when}  incarnation {batch.incarnation}")

@@ -26,7 +26,7 @@ from totalorder.cli.jobs.tables import (
     opened,
 )
 from totalorder.cli.options import Json, notice_if_slow, option
-from totalorder.common.user_input import expand_home
+from totalorder.common.user_input import expand_home, read_text, text_of
 from totalorder.errors import SettingsError
 
 if TYPE_CHECKING:
@@ -109,7 +109,6 @@ def run(
 
 def _text_of(query: str | None, file: Path | None) -> str:
     """Returns the SQL from the argument, the file or standard input."""
-    from totalorder.common.user_input import read_text, text_of
     from totalorder.sinks.audit.query.sql_text import MAX_SQL_BYTES, plain_sql
 
     if query is not None and file is not None:

@@ -1,5 +1,6 @@
 """How the commands that query the lineage tables find and open them, and how they exit if they cannot."""
 
+import logging
 import traceback
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
@@ -117,8 +118,6 @@ def lazy_session(tables: str, spark: Mapping[str, str]) -> Iterator[tuple[str, C
 
     Spark's logging is turned off, so that a failure is reported in a single message.
     """
-    import logging
-
     from totalorder.jobs.spark import supplied
     from totalorder.jobs.spark.process_io import configure_logging
     from totalorder.sinks import session
