@@ -150,8 +150,7 @@ def main(args: Sequence[str] | None = None) -> None:
         problem = problem_of(error)
         if problem is None:
             raise
-        print(f"totalorder: {problem}", file=sys.stderr)
-        sys.exit(1)
+        _end_failed(problem)
     except Error as error:
         _end_failed(error)
     except AssertionError as error:

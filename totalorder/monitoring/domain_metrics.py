@@ -24,7 +24,8 @@ MAX_SUBSCRIPTIONS = 100
 def domain_metrics(families: Families, status: DomainStatus | None) -> Iterator[Metric]:
     """Yields the metrics of the job, the brokers and transactions. `status` is None if there is no observation."""
     gauge = families.gauge
-    yield gauge("domain_observed", "1 if the last observation of the domain was complete.", _is_complete(status))
+    is_complete = status is not None and status.kafka_responds
+    yield gauge("domain_observed", "1 if the last observation of the domain was complete.", is_complete)
     if status is None:
         return
     job, brokers = status.job, status.brokers
@@ -50,10 +51,6 @@ def domain_metrics(families: Families, status: DomainStatus | None) -> Iterator[
     yield gauge("domain_open_transaction_seconds", "The age of the oldest open transaction, or 0.", oldest_s)
     blocked = sum(each.blocked_events for each in status.transactions)
     yield gauge("domain_blocked_events", "Events that open transactions hold back.", blocked)
-
-
-def _is_complete(status: DomainStatus | None) -> bool:
-    return status is not None and status.kafka_responds
 
 
 def _delivery_metrics(families: Families, delivery: DeliveryStatus) -> Iterator[Metric]:

@@ -1,8 +1,7 @@
 """Opens the position store that `--database` or `--position-topic` names."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Any
 
 from totalorder.common.user_input import user_path
 from totalorder.errors import EnvironmentProblem, SettingsError
@@ -28,7 +27,7 @@ def open_store(database: str | None) -> Iterator[PositionStore | None]:
             yield store
 
 
-class _ServicePositions(KafkaPositions):
+class ServicePositions(KafkaPositions):
     """Refuses the position topic of an export, because a write would drop the rest of its state."""
 
     def _checked(self, state: State | None, holder: Holder) -> State | None:
@@ -39,11 +38,6 @@ class _ServicePositions(KafkaPositions):
                 remedy="Move it with `totalorder export --reset --start POINT`",
             )
         return row
-
-
-def open_topic(topic: str, bootstrap_servers: str, kafka: Mapping[str, Any]) -> KafkaPositions:
-    """Return the store of a service that uses KafkaPositions. The caller closes it."""
-    return _ServicePositions(topic, bootstrap_servers=bootstrap_servers, kafka=kafka)
 
 
 def _in_file(name: str) -> PositionStore:

@@ -104,7 +104,7 @@ def reset(
 
     from totalorder.kafka.builtin.transport import BuiltinTransport
     from totalorder.reset import procedure
-    from totalorder.reset.database import open_store, open_topic
+    from totalorder.reset.database import ServicePositions, open_store
     from totalorder.reset.plan import Location
     from totalorder.sequencer.wire.names import DomainTopics
     from totalorder.settings.control_keys import read_keys
@@ -119,7 +119,8 @@ def reset(
 
     opened: AbstractContextManager[PositionStore | None] = open_store(database)
     if position_topic is not None:
-        opened = open_topic(position_topic, position_servers or connection.bootstrap_servers, settings)
+        servers = position_servers or connection.bootstrap_servers
+        opened = ServicePositions(position_topic, bootstrap_servers=servers, kafka=settings)
 
     with opened as store, notice_if_slow(f"Waiting for the stamps of domain {names.domain} …"):
         options = Options(
