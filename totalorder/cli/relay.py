@@ -182,9 +182,8 @@ def run(
         from totalorder.relay.server.publisher import KafkaPublisher
 
         Relay.check(settings)
-        with notice_if_slow(
-            f"Connecting to {', '.join(upstream or [connection.bootstrap_servers])} ... (Ctrl-C stops)"
-        ):
+        addresses = upstream or [connection.bootstrap_servers]
+        with notice_if_slow(f"Connecting to {', '.join(addresses)} ... (Ctrl-C stops)"):
             await feed.open()
         publisher = None
         if publish:
