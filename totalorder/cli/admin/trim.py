@@ -6,7 +6,17 @@ from typing import Annotated
 
 import typer
 
-from totalorder.cli.options import DEFAULT_CONNECTION, Connection, Json, json_line, option
+from totalorder.cli.options import (
+    DEFAULT_BOOTSTRAP_SERVERS,
+    DEFAULT_DOMAIN,
+    BootstrapServers,
+    Domain,
+    Json,
+    Kafka,
+    json_line,
+    kafka_settings,
+    option,
+)
 from totalorder.errors import SettingsError
 
 _HELP = """Delete the old requests on a domain's control topic that a snapshot covers. The sequencer may be running.
@@ -25,7 +35,9 @@ def run(
         float, option("--keep-days", "Keep all requests of this many days.", min=0, max=36_500)
     ] = 14.0,
     check: Annotated[bool, option("--check", "Only report what would be deleted.")] = False,
-    connection: Connection = DEFAULT_CONNECTION,
+    domain: Domain = DEFAULT_DOMAIN,
+    bootstrap_servers: BootstrapServers = DEFAULT_BOOTSTRAP_SERVERS,
+    kafka: Kafka = None,
     as_json: Json = False,
 ) -> None:
     """Trims the topic and prints the result."""
@@ -35,7 +47,8 @@ def run(
     from totalorder.config import make_settings
     from totalorder.streaming.driver.trimming import trim_control
 
-    settings = make_settings(topic_pattern="none", checkpoint_dir="none", **connection.arguments)
+    connection = {"domain": domain, "bootstrap_servers": bootstrap_servers, "kafka": kafka_settings(kafka)}
+    settings = make_settings(topic_pattern="none", checkpoint_dir="none", **connection)
     trim = trim_control(settings, before_ms=round(1000 * (time.time() - 86_400 * keep_days)), check=check)
     deleted, kept = trim.after - trim.before, trim.end - trim.after
     if as_json:
