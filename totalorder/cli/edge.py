@@ -1,6 +1,9 @@
 """`totalorder edge`: run and inspect the members of an edge group."""
 
+import json
+import logging
 import sys
+import time
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Annotated, Any, Literal
@@ -8,15 +11,7 @@ from typing import Annotated, Any, Literal
 import typer
 
 from totalorder.cli.admin.metrics_options import LOOPBACK, MetricsHost, MetricsPort
-from totalorder.cli.options import (
-    DEFAULT_BOOTSTRAP_SERVERS,
-    BootstrapServers,
-    Json,
-    Kafka,
-    kafka_settings,
-    option,
-    printable,
-)
+from totalorder.cli.options import DEFAULT_CLUSTER, Cluster, Json, option, printable
 from totalorder.common.extras import require
 from totalorder.common.text import LOG_TIME
 from totalorder.errors import SettingsError, StateError
@@ -62,8 +57,7 @@ def run(
     uplink: Annotated[
         str | None, option("--uplink TOPIC", "Be a candidate for writing all events to this Kafka topic.")
     ] = None,
-    bootstrap_servers: BootstrapServers = DEFAULT_BOOTSTRAP_SERVERS,
-    kafka: Kafka = None,
+    cluster: Cluster = DEFAULT_CLUSTER,
     forget_uplink: Annotated[
         bool, option("--forget-uplink", "Stop keeping events for an uplink that was removed for good.")
     ] = False,
@@ -80,7 +74,6 @@ def run(
     """
     require("edge")
     import asyncio
-    import logging
 
     from totalorder.edge.group import EdgeGroup
     from totalorder.edge.monitor import LOG
@@ -93,8 +86,8 @@ def run(
     if uplink is not None:
         from totalorder.edge.uplink import Uplink
 
-        gateway = Uplink(uplink, bootstrap_servers=bootstrap_servers, kafka=kafka_settings(kafka))
-    elif kafka:
+        gateway = Uplink(uplink, bootstrap_servers=cluster.bootstrap_servers, kafka=cluster.settings)
+    elif cluster.kafka:
         raise SettingsError("Option has no effect: --kafka needs --uplink", remedy="Add --uplink TOPIC.")
     pipe = Pipe(
         EdgeGroup(
@@ -140,8 +133,6 @@ def status(directory: Directory, as_json: Json = False) -> None:
 
     The exit code is 1 if the member is not running.
     """
-    import json
-
     from totalorder.edge.directory import read_status
 
     found = read_status(directory)
@@ -163,8 +154,6 @@ def _duration(seconds: float) -> str:
 
 
 def _state(status: dict[str, Any]) -> str:
-    import time
-
     state, age_s = "running" if status["running"] else "not running", time.time() - status["time"]
     if status["running"] and "monotonic_s" in status:  # That clock never steps, but it restarts with the machine.
         age_s = time.monotonic() - status["monotonic_s"]

@@ -4,23 +4,14 @@ import json
 import textwrap
 from collections import Counter, deque
 from collections.abc import Iterable, Iterator, Sequence
+from datetime import UTC, datetime
 from heapq import merge
 from itertools import groupby, islice
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from totalorder.cli.options import (
-    DEFAULT_BOOTSTRAP_SERVERS,
-    DEFAULT_DOMAIN,
-    BootstrapServers,
-    Domain,
-    Json,
-    Kafka,
-    kafka_settings,
-    option,
-    printable,
-)
+from totalorder.cli.options import DEFAULT_CONNECTION, Connection, Json, option, printable
 from totalorder.errors import Error, SettingsError
 from totalorder.kafka.scan import records_of
 
@@ -33,6 +24,8 @@ if TYPE_CHECKING:
 
 _ENTRIES_SHOWN = 12
 _MAX_SHOWN = 20
+_Parts = list[tuple["StampedBatch", "Record"]]
+_Frontier = dict[tuple[str, int], int]
 
 
 def register(app: typer.Typer) -> None:
@@ -58,9 +51,7 @@ def run(
         ),
     ] = None,
     grants: Annotated[bool, option("--grants", "Show the grants topic instead of stamps.")] = False,
-    domain: Domain = DEFAULT_DOMAIN,
-    bootstrap_servers: BootstrapServers = DEFAULT_BOOTSTRAP_SERVERS,
-    kafka: Kafka = None,
+    connection: Connection = DEFAULT_CONNECTION,
     as_json: Json = False,
 ) -> None:
     """Reads from `--from`, or from the oldest record, to the current end. Changes nothing."""
@@ -73,16 +64,13 @@ def run(
         raise SettingsError(
             "--max and --last cannot be combined", remedy="Use --max for the oldest, or --last for the newest"
         )
-    settings = kafka_settings(kafka)
 
     from rich.console import Console
 
-    from totalorder.kafka.builtin.transport import BuiltinTransport
     from totalorder.sequencer.wire.names import DomainTopics
 
-    names = DomainTopics(domain=domain)
-    transport = BuiltinTransport(bootstrap_servers, settings)
-    try:
+    names = DomainTopics(domain=connection.domain)
+    with connection.transport() as transport:
         console = Console(soft_wrap=True, highlight=False)
         if grants:
             (at,) = _partitions(transport, names.grants, 0)
@@ -91,12 +79,10 @@ def run(
             )
         else:
             read = [
-                _batches(records_of(transport, at, from_offset), domain, at.number)
+                _batches(records_of(transport, at, from_offset), names.domain, at.number)
                 for at in _partitions(transport, names.stamps, partition)
             ]
             _show_batches(console, _some(_with_frontiers(_by_batch(read)), limit, last), as_json=as_json)
-    finally:
-        transport.close()
 
 
 def _some[T](all_: Iterator[T], limit: int | None, last: int | None) -> Iterable[T]:
@@ -131,18 +117,12 @@ def _batches(records: Iterator["Record"], domain: str, partition: int) -> Iterat
             yield batch, record
 
 
-def _by_batch(
-    read: Sequence[Iterator[tuple["StampedBatch", "Record"]]],
-) -> Iterator[list[tuple["StampedBatch", "Record"]]]:
+def _by_batch(read: Sequence[Iterator[tuple["StampedBatch", "Record"]]]) -> Iterator[_Parts]:
     """Groups all partitions' parts of each batch. A batch that was rewritten appears again."""
     # Each partition is already in this order, but retention may make one start later than another.
     merged = merge(*read, key=lambda found: (found[0].batch, found[0].incarnation, found[0].partition))
     for _, found in groupby(merged, key=lambda found: found[0].batch):
         yield list(found)
-
-
-_Parts = list[tuple["StampedBatch", "Record"]]
-_Frontier = dict[tuple[str, int], int]
 
 
 def _with_frontiers(batches: Iterable[_Parts]) -> Iterator[tuple[_Parts, _Frontier]]:
@@ -223,8 +203,6 @@ def _stamps(batch: "StampedBatch") -> list[_Stamp]:
 
 def _show_batch(console: "Console", found: Sequence[tuple["StampedBatch", "Record"]]) -> None:
     """Prints the fields that all partitions of the batch share, then each partition's events."""
-    from datetime import UTC, datetime
-
     batch, _ = found[0]
     when = datetime.fromtimestamp(batch.time_ms / 1000, UTC).isoformat(timespec="milliseconds")
     console.print(f"[bold]batch {batch.batch}[/]  {when}  incarnation {batch.incarnation}")
