@@ -30,6 +30,7 @@ from totalorder.subscriber.delivery.steps.grants import GrantFollower
 from totalorder.subscriber.delivery.steps.intake import StampIntake
 from totalorder.subscriber.delivery.steps.lifecycle import Input, Lifecycle, MachineState
 from totalorder.subscriber.delivery.steps.notices import LossNotices
+from totalorder.subscriber.delivery.steps.step import Components
 from totalorder.subscriber.delivery.steps.switcher import SetSwitcher
 from totalorder.subscriber.delivery.topic_set_change import TopicSetChange, patterns_of
 from totalorder.subscriber.delivery.topic_sets import TopicSets
@@ -107,35 +108,12 @@ class DeliveryMachine:
         )
         self._acked = acked = AckTracker(sets, stamps, events)
 
-        self._grants = GrantFollower(
-            sets, stamps, events, acked, cursor, life, effects, id=id, nonce=nonce, domain=domain, pattern_of=pattern_of
-        )
-        self._intake = StampIntake(sets, stamps, events, cursor, effects, contradicts)
-        self._notices = LossNotices(sets, stamps, cursor)
-        self._deliverer = Deliverer(
-            sets,
-            stamps,
-            events,
-            acked,
-            cursor,
-            effects,
-            contradicts,
-            delivered_through=delivered_through,
-            max_waiting=max_waiting,
-        )
-        self._switcher = SetSwitcher(
-            sets,
-            stamps,
-            events,
-            acked,
-            cursor,
-            self._intake,
-            life,
-            effects,
-            contradicts,
-            id=id,
-            skips_unordered=skips_unordered,
-        )
+        components = Components(sets, stamps, events, acked, cursor, life, effects, contradicts)
+        self._grants = GrantFollower(components, id=id, nonce=nonce, domain=domain, pattern_of=pattern_of)
+        self._intake = StampIntake(components)
+        self._notices = LossNotices(components)
+        self._deliverer = Deliverer(components, delivered_through=delivered_through, max_waiting=max_waiting)
+        self._switcher = SetSwitcher(components, self._intake, id=id, skips_unordered=skips_unordered)
 
         self._answers_g = 0
         self._has_gap = False

@@ -1,49 +1,25 @@
 """Joins ordered rows with their events, and numbers the deliveries."""
 
-from collections.abc import Callable
-
 import numpy as np
 
-from totalorder.errors import Contradiction
 from totalorder.kafka.block import RecordBlock
 from totalorder.sequencer.wire.control import Skipped
 from totalorder.sequencer.wire.loops import kernel
-from totalorder.subscriber.delivery.ack_tracker import AckTracker
 from totalorder.subscriber.delivery.budget import pieces
-from totalorder.subscriber.delivery.effects import DeliverCompacted, Deliveries, DeliverLost, Effect, PassedOver, Tag
+from totalorder.subscriber.delivery.effects import DeliverCompacted, Deliveries, DeliverLost, PassedOver, Tag
 from totalorder.subscriber.delivery.event_partition import COMPACTED, HERE, LOST, record_label, rows_here, runs
-from totalorder.subscriber.delivery.events import SubscriptionBuffers, ranges, with_damage
+from totalorder.subscriber.delivery.events import ranges, with_damage
 from totalorder.subscriber.delivery.order import Found
 from totalorder.subscriber.delivery.rows import Row, Rows, clock_columns
 from totalorder.subscriber.delivery.stamp_gap import Hole
-from totalorder.subscriber.delivery.stamps import Stamps
-from totalorder.subscriber.delivery.steps.cursor import OrderCursor
-from totalorder.subscriber.delivery.topic_sets import TopicSets
+from totalorder.subscriber.delivery.steps.step import Components, Step
 
 
-class Deliverer:
+class Deliverer(Step):
     """Produces the effects that reach the application. For the keyword arguments, see DeliveryMachine."""
 
-    def __init__(
-        self,
-        sets: TopicSets,
-        stamps: Stamps,
-        events: SubscriptionBuffers,
-        acked: AckTracker,
-        cursor: OrderCursor,
-        effects: list[Effect],
-        contradicts: Callable[[str], Contradiction],
-        *,
-        delivered_through: int,
-        max_waiting: int,
-    ) -> None:
-        self._sets = sets
-        self._stamps = stamps
-        self._events = events
-        self._acked = acked
-        self._cursor = cursor
-        self._effects = effects
-        self._contradicts = contradicts
+    def __init__(self, components: Components, *, delivered_through: int, max_waiting: int) -> None:
+        super().__init__(components)
         self.delivered_through = delivered_through
         self._max_waiting = max_waiting
         self.is_throttled = False

@@ -5,44 +5,27 @@ from collections.abc import Callable
 from totalorder.errors import USE_STANDBY, Contradiction, Fenced
 from totalorder.sequencer.wire.control import Ended, Grant, Link, Skipped
 from totalorder.sequencer.wire.position import AcknowledgedProgress
-from totalorder.subscriber.delivery.ack_tracker import AckTracker
 from totalorder.subscriber.delivery.effects import (
-    Effect,
     Granted,
 )
-from totalorder.subscriber.delivery.events import SubscriptionBuffers
-from totalorder.subscriber.delivery.stamps import Stamps
-from totalorder.subscriber.delivery.steps.cursor import OrderCursor
-from totalorder.subscriber.delivery.steps.lifecycle import Input, Lifecycle, MachineState
+from totalorder.subscriber.delivery.steps.lifecycle import Input, MachineState
+from totalorder.subscriber.delivery.steps.step import Components, Step
 from totalorder.subscriber.delivery.topic_set_change import if_all_match
-from totalorder.subscriber.delivery.topic_sets import TopicSets
 
 
-class GrantFollower:
+class GrantFollower(Step):
     """Starts the reads that each set needs, and detects a takeover. For the keyword arguments, see DeliveryMachine."""
 
     def __init__(
         self,
-        sets: TopicSets,
-        stamps: Stamps,
-        events: SubscriptionBuffers,
-        acked: AckTracker,
-        cursor: OrderCursor,
-        life: Lifecycle,
-        effects: list[Effect],
+        components: Components,
         *,
         id: str,  # noqa: A002
         nonce: str,
         domain: str,
         pattern_of: Callable[[int], str | None],
     ) -> None:
-        self._sets = sets
-        self._stamps = stamps
-        self._events = events
-        self._acked = acked
-        self._cursor = cursor
-        self._life = life
-        self._effects = effects
+        super().__init__(components)
         self._id = id
         self._nonce = nonce
         self._domain = domain

@@ -1,35 +1,13 @@
 """Moves the rows of stamped batches into the order."""
 
-from collections.abc import Callable
-
-from totalorder.errors import Contradiction
-from totalorder.subscriber.delivery.effects import Effect, Switched
+from totalorder.subscriber.delivery.effects import Switched
 from totalorder.subscriber.delivery.event_partition import record_label
-from totalorder.subscriber.delivery.events import SubscriptionBuffers
 from totalorder.subscriber.delivery.rows import NEVER
-from totalorder.subscriber.delivery.stamps import Stamps
-from totalorder.subscriber.delivery.steps.cursor import OrderCursor
-from totalorder.subscriber.delivery.topic_sets import TopicSets
+from totalorder.subscriber.delivery.steps.step import Step
 
 
-class StampIntake:
+class StampIntake(Step):
     """Queues pending rows, and marks their events as pending."""
-
-    def __init__(
-        self,
-        sets: TopicSets,
-        stamps: Stamps,
-        events: SubscriptionBuffers,
-        cursor: OrderCursor,
-        effects: list[Effect],
-        contradicts: Callable[[str], Contradiction],
-    ) -> None:
-        self._sets = sets
-        self._stamps = stamps
-        self._events = events
-        self._cursor = cursor
-        self._effects = effects
-        self._contradicts = contradicts
 
     def release(self, answers_g: int) -> None:
         """Queue the rows of every batch for which all responses up to its end are known."""

@@ -4,18 +4,14 @@ from bisect import insort
 from collections import deque
 
 from totalorder.sequencer.wire.control import Skipped
-from totalorder.subscriber.delivery.stamps import Stamps
-from totalorder.subscriber.delivery.steps.cursor import OrderCursor
-from totalorder.subscriber.delivery.topic_sets import TopicSets
+from totalorder.subscriber.delivery.steps.step import Components, Step
 
 
-class LossNotices:
+class LossNotices(Step):
     """The losses of unstamped records that delivery has not reached yet."""
 
-    def __init__(self, sets: TopicSets, stamps: Stamps, cursor: OrderCursor) -> None:
-        self._sets = sets
-        self._stamps = stamps
-        self._cursor = cursor
+    def __init__(self, components: Components) -> None:
+        super().__init__(components)
         self.pending: deque[Skipped] = deque()
         """In g order."""
 

@@ -1,52 +1,29 @@
 """Activates each topic set when delivery reaches its change."""
 
-from collections.abc import Callable
-
-from totalorder.errors import Contradiction
 from totalorder.sequencer.wire.control import Ended, Retired
-from totalorder.subscriber.delivery.ack_tracker import AckTracker
 from totalorder.subscriber.delivery.effects import (
-    Effect,
     Finished,
     Switched,
 )
-from totalorder.subscriber.delivery.events import SubscriptionBuffers
-from totalorder.subscriber.delivery.stamps import Stamps
-from totalorder.subscriber.delivery.steps.cursor import OrderCursor
 from totalorder.subscriber.delivery.steps.intake import StampIntake
-from totalorder.subscriber.delivery.steps.lifecycle import Input, Lifecycle, MachineState
+from totalorder.subscriber.delivery.steps.lifecycle import Input, MachineState
+from totalorder.subscriber.delivery.steps.step import Components, Step
 from totalorder.subscriber.delivery.topic_set_change import TopicSetChange
-from totalorder.subscriber.delivery.topic_sets import TopicSets
 
 
-class SetSwitcher:
+class SetSwitcher(Step):
     """Applies the first of the upcoming set changes. For the keyword arguments, see DeliveryMachine."""
 
     def __init__(
         self,
-        sets: TopicSets,
-        stamps: Stamps,
-        events: SubscriptionBuffers,
-        acked: AckTracker,
-        cursor: OrderCursor,
+        components: Components,
         intake: StampIntake,
-        life: Lifecycle,
-        effects: list[Effect],
-        contradicts: Callable[[str], Contradiction],
         *,
         id: str,  # noqa: A002
         skips_unordered: bool,
     ) -> None:
-        self._sets = sets
-        self._stamps = stamps
-        self._events = events
-        self._acked = acked
-        self._cursor = cursor
+        super().__init__(components)
         self._intake = intake
-        self._life = life
-
-        self._effects = effects
-        self._contradicts = contradicts
         self._id = id
         self._skips_unordered = skips_unordered
 
