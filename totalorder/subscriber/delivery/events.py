@@ -1,7 +1,7 @@
 """Tracks the event partitions: where each is read, its buffered events, and its pending stamped offsets."""
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import compress
 from typing import NamedTuple
 
@@ -12,10 +12,10 @@ from totalorder.errors import Contradiction
 from totalorder.kafka.block import RecordBlock
 from totalorder.kafka.transport import NeedsRepair
 from totalorder.sequencer.wire.control import Skipped
-from totalorder.sequencer.wire.damage import Cause, Damage, damage_in, repair_command, reported_ranges
+from totalorder.sequencer.wire.damage import Damage, damage_in, repair_command, reported_ranges
 from totalorder.sequencer.wire.stamps import KafkaTopic, Source
 from totalorder.subscriber.delivery.budget import Budget
-from totalorder.subscriber.delivery.effects import DeliverLost, Effect, ReadEvents, StopEvents
+from totalorder.subscriber.delivery.effects import DeliverLost, Effect, ReadEvents, StopEvents, Tag
 from totalorder.subscriber.delivery.event_partition import (
     GONE,
     Bools,
@@ -32,7 +32,7 @@ from totalorder.subscriber.delivery.event_partition import (
 from totalorder.subscriber.delivery.order import Order
 from totalorder.subscriber.delivery.partition import StampsPartition
 from totalorder.subscriber.delivery.pending import PendingOffsets, offsets_in
-from totalorder.subscriber.delivery.rows import OFFSET, TOPIC, BySource, G, Rows, among, groups
+from totalorder.subscriber.delivery.rows import OFFSET, TOPIC, BySource, G, Row, Rows, among, groups
 from totalorder.subscriber.delivery.stamps import Stamps
 from totalorder.subscriber.delivery.topic_sets import TopicSets
 
@@ -199,9 +199,22 @@ class EventBuffers:
             state.rewind_to(min(state.received_to, max(begin, state.read_from, state.delivered_to, state.live_to)))
             self._budget.read_again(state)
 
-    def cause_of(self, source: Source, offset: int) -> Cause | None:
-        """Return how the record at an offset was damaged, if it was."""
-        return next((each.cause for each in self._damage.get(source, ()) if each.begin <= offset < each.end), None)
+    def loss_of(self, row: Row, topic: str, sequence: int, found: int) -> DeliverLost:
+        """Return the loss of a stamped event, without a tag. It has a cause if the record was damaged."""
+        source = self.sources[row.source]
+        causes = (each.cause for each in self._damage.get(source, ()) if each.begin <= row.offset < each.end)
+        return DeliverLost(
+            topic=topic,
+            source=source,
+            begin=row.offset,
+            end=row.offset + 1,
+            n=row.n,
+            g=row.g,
+            tag=None,
+            sequence=sequence,
+            found=found,
+            cause=next(causes, None),
+        )
 
     def missing(self, row: Rows) -> MissingEvent | None:
         """Call EventPartition.missing for the first pending row."""
@@ -608,12 +621,24 @@ def truncation_remedy(source: Source) -> str:
     )
 
 
-def with_damage(loss: DeliverLost, notice: Skipped) -> DeliverLost:
-    """Add the cause and the reused offsets to the loss of unstamped records, if a repair has recorded it."""
-    if (damage := damage_in(notice)) is None:
-        return loss
-    begin, _ = reported_ranges(notice)[loss.source.partition]
-    return loss._replace(begin=begin, reused=loss.begin - begin, cause=damage.cause)
+def unstamped_losses(notice: Skipped, topic_by: str, first: int, tag: Tag | None) -> Iterator[DeliverLost]:
+    """Yield the losses of a response, numbered from `first`. A repair adds the cause and the reused offsets."""
+    damage = damage_in(notice)
+    for sequence, (source, begin, end) in enumerate(ranges(notice), first):
+        reported, _ = reported_ranges(notice)[source.partition]
+        yield DeliverLost(
+            topic=source.topic if topic_by == "topic" else None,
+            source=source,
+            begin=reported,
+            end=end,
+            n=0,
+            g=notice.g,
+            tag=tag,
+            sequence=sequence,
+            found=end,
+            cause=None if damage is None else damage.cause,
+            reused=begin - reported,
+        )
 
 
 def ranges(answer: Skipped) -> list[tuple[Source, int, int]]:

@@ -12,9 +12,9 @@ from totalorder.sequencer.wire.names import stamps_partition
 from totalorder.sequencer.wire.position import StampsMark
 from totalorder.sequencer.wire.stamps import KafkaTopic, Source, StampedBatch
 from totalorder.subscriber.delivery.budget import pieces
-from totalorder.subscriber.delivery.effects import DeliverCompacted, Deliveries, DeliverLost, Effect
+from totalorder.subscriber.delivery.effects import DeliverCompacted, Deliveries, Effect
 from totalorder.subscriber.delivery.event_partition import HERE, LOST, MissingEvent, rows_here, runs
-from totalorder.subscriber.delivery.events import EventBlock, ranges, with_damage
+from totalorder.subscriber.delivery.events import EventBlock, ranges, unstamped_losses
 from totalorder.subscriber.delivery.order import Found, Line
 from totalorder.subscriber.delivery.rows import NEVER, Row, Rows
 from totalorder.subscriber.delivery.waits import Wait
@@ -358,24 +358,12 @@ class ReaderMachine:
         )
 
     def _lose_event(self, row: Row, found: int) -> None:
-        source = self._events.sources[row.source]
-        offset = row.offset
-        loss = self._next_loss(self._batches.names[row.topic], source, (offset, offset + 1), row.n, row.g, found)
-        self._effects.append(loss._replace(cause=self._events.cause_of(source, offset)))
-
-    def _next_loss(
-        self, topic: str | None, source: Source, offsets: tuple[int, int], n: int, g: int, found: int
-    ) -> DeliverLost:
         self.delivered += 1
-        begin, end = offsets
-        return DeliverLost(
-            topic=topic, source=source, begin=begin, end=end, n=n, g=g, tag=None, sequence=self.delivered, found=found
-        )
+        self._effects.append(self._events.loss_of(row, self._batches.names[row.topic], self.delivered, found))
 
     def _report_loss(self, notice: Skipped) -> None:
-        for source, begin, end in ranges(notice):
-            topic = source.topic if self._topic_by == "topic" else None
-            self._effects.append(with_damage(self._next_loss(topic, source, (begin, end), 0, notice.g, end), notice))
+        self._effects.extend(unstamped_losses(notice, self._topic_by, self.delivered + 1, None))
+        self.delivered += len(notice.lost)
         self.g = max(self.g, notice.g)
 
     def _contradicts(self, what: str) -> Contradiction:

@@ -8,7 +8,7 @@ from totalorder.sequencer.wire.loops import kernel
 from totalorder.subscriber.delivery.budget import pieces
 from totalorder.subscriber.delivery.effects import DeliverCompacted, Deliveries, DeliverLost, PassedOver, Tag
 from totalorder.subscriber.delivery.event_partition import COMPACTED, HERE, LOST, record_label, rows_here, runs
-from totalorder.subscriber.delivery.events import ranges, with_damage
+from totalorder.subscriber.delivery.events import unstamped_losses
 from totalorder.subscriber.delivery.order import Found
 from totalorder.subscriber.delivery.rows import Row, Rows, clock_columns
 from totalorder.subscriber.delivery.stamp_gap import Hole
@@ -97,37 +97,14 @@ class Deliverer(Step):
         )
 
     def _loss(self, row: Row, sequence: int, found: int) -> DeliverLost:
-        source = self._events.sources[row.source]
-        return DeliverLost(
-            topic=self._sets.names[row.topic],
-            source=source,
-            begin=row.offset,
-            end=row.offset + 1,
-            n=row.n,
-            g=row.g,
-            tag=self._tag(row.g),
-            sequence=sequence,
-            found=found,
-            is_early=row.topic in self._sets.early,
-            cause=self._events.cause_of(source, row.offset),
-        )
+        loss = self._events.loss_of(row, self._sets.names[row.topic], sequence, found)
+        return loss._replace(tag=self._tag(row.g), is_early=row.topic in self._sets.early)
 
     def report_loss(self, notice: Skipped) -> None:
         """Report a loss of unstamped records."""
         self._cursor.g = max(self._cursor.g, notice.g)
-        for sequence, (source, begin, end) in enumerate(ranges(notice), self._acked.count(notice)):
-            loss = DeliverLost(
-                topic=source.topic if self._sets.topic_by == "topic" else None,
-                source=source,
-                begin=begin,
-                end=end,
-                n=0,
-                g=notice.g,
-                tag=self._tag(notice.g),
-                sequence=sequence,
-                found=end,
-            )
-            self._effects.append(with_damage(loss, notice))
+        first = self._acked.count(notice)
+        self._effects.extend(unstamped_losses(notice, self._sets.topic_by, first, self._tag(notice.g)))
 
     def gap_notice(self, hole: Hole, passed_over: PassedOver, g: int) -> DeliverLost:
         """Return the notice of the events that a successor skips to start at `g`. It takes the next number."""
