@@ -253,18 +253,6 @@ class StartLocator:
             return 0
         return int(oldest.rows.g[0]) - 1 if len(oldest.rows) else oldest.g
 
-    def first_n(self) -> int | None:
-        """Return the topic sequence number in the oldest remaining stamp of the chosen topics, if there is one."""
-
-        def scan(marks: Mapping[int, StampsMark], _: int) -> int | None:
-            batches = self.log.walk(marks, self._choice, partitions=self.partitions, after=0)
-            return next((int(whole.rows.n[0]) for whole in batches if len(whole.rows)), None)
-
-        try:
-            return self._from_first(scan)
-        finally:
-            self.log.stop()
-
     def first_stamps(self) -> dict[str, tuple[int, int]]:
         """Return the g and the topic sequence number in the oldest remaining stamp of each chosen topic."""
 

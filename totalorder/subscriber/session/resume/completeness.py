@@ -100,7 +100,7 @@ def has_events(transport: Transport, domain: str, topic: str, topic_by: str, oth
     partitions = transport.partitions(DomainTopics(domain=domain).stamps)
     if not partitions:
         return False
-    return StartLocator(transport, domain, TopicFilter((topic,)), partitions, others).first_n() is not None
+    return topic in StartLocator(transport, domain, TopicFilter((topic,)), partitions, others).first_stamps()
 
 
 def counts_before(start: AcknowledgedProgress | None, grant: Grant) -> dict[str, int]:
@@ -137,8 +137,10 @@ def missing_at_site(transport: Transport, domain: str, topics: Collection[str], 
         locator = StartLocator(transport, domain, choice, partitions, lambda *_: None)
         if not any(locator.log.begins.values()):
             break
-        is_unused = topic_by == "topic" and not has_had_records(transport, topic)
-        if not is_unused and (first := locator.first_n()) != 1:
+        if topic_by == "topic" and not has_had_records(transport, topic):
+            continue
+        _, first = locator.first_stamps().get(topic, (None, None))
+        if first != 1:
             count = "" if first is None else f"{first - 1:,} "
             return f"the first {count}events of {topic!r}, because their stamps have expired"
     return ""
