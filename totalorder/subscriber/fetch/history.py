@@ -10,10 +10,10 @@ from typing import Literal
 
 from totalorder.errors import EventsLost, HistoryLost, SettingsError
 from totalorder.kafka.scan import RangeCache, read_onward
-from totalorder.kafka.transport import Partition, Record, Transport
+from totalorder.kafka.transport import Partition, Transport
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.slices.log import KEY_EVERY, SliceLog, find_key
-from totalorder.subscriber.fetch.stamps_scanner import Others, StampsScanner
+from totalorder.subscriber.fetch.stamps_scanner import Others, StampsScanner, forward_to
 from totalorder.subscriber.live_position import AnyPosition, LivePosition, confirmed_of, witness_of
 from totalorder.subscriber.position import Position
 from totalorder.subscriber.reading.search import StampsProbe
@@ -131,10 +131,7 @@ class HistoryCheck:
     def _first_slice_from(self, time_ms: int) -> int | None:
         """Return the time of the first slice at or after a time, or None unless the slice log covers that time."""
         at = Partition(self._names.slices, 0)
-
-        def polled(records: list[Record]) -> None:
-            self._others([record for record in records if record.topic != at.topic], bool(records))
-
+        polled = forward_to(self._others, at.topic)
         read = RangeCache(lambda begin, end: read_onward(self._transport, at, begin, end, polled))
         with suppress(EventsLost, SettingsError):  # a client that is not live needs no permission to read slices
             if not self._transport.partitions(at.topic):

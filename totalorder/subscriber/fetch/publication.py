@@ -22,7 +22,7 @@ from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.slices.log import KEY_EVERY, Slice, SliceLog, find_key
 from totalorder.sequencer.wire.slices.records import Ints, KeyRecord, Layout
 from totalorder.sequencer.wire.stamps import Source
-from totalorder.subscriber.fetch.stamps_scanner import Others
+from totalorder.subscriber.fetch.stamps_scanner import Others, forward_to
 from totalorder.subscriber.reading.stamps import CompleteBatch
 from totalorder.subscriber.reading.topic_filter import TopicFilter
 
@@ -266,11 +266,7 @@ class BoundaryFinder:
 
     def records(self, at: Partition, begin: int, end: int) -> list[Record]:
         """Return the records at the offsets `begin:end`."""
-
-        def polled(records: list[Record]) -> None:
-            self._others([record for record in records if record.topic != at.topic], bool(records))
-
-        return read_range(self._transport, at, begin, end, polled)
+        return read_range(self._transport, at, begin, end, forward_to(self._others, at.topic))
 
     def rest(self) -> None:
         """Wait up to WAIT_S. No record is overdue meanwhile, so it counts as progress."""

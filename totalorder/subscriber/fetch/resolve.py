@@ -14,7 +14,7 @@ from totalorder.sequencer.wire.slices.records import topic_ref
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.subscriber.delivery.rows import CRC, OFFSET, SOURCE, G
 from totalorder.subscriber.fetch.seek import StartLocator
-from totalorder.subscriber.fetch.stamps_scanner import Others
+from totalorder.subscriber.fetch.stamps_scanner import Others, forward_to
 from totalorder.subscriber.live_position import LiveMismatch, LivePosition, RecordRef, fold, scope_of
 from totalorder.subscriber.position import Position
 from totalorder.subscriber.reading.machine import losses_in
@@ -317,10 +317,7 @@ class PositionResolver:
         return [(record.offset, record.value) for record in self._records(at, begin, end)]
 
     def _records(self, at: Partition, begin: int, end: int) -> list[Record]:
-        def polled(records: list[Record]) -> None:
-            self._others([record for record in records if record.topic != at.topic], bool(records))
-
-        found = read_range(self._transport, at, begin, end, polled)
+        found = read_range(self._transport, at, begin, end, forward_to(self._others, at.topic))
         self._restart()
         return found
 

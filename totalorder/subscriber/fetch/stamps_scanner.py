@@ -43,6 +43,11 @@ def first_offset(transport: Transport, partition: Partition) -> int:
     return transport.beginning_offsets([partition])[partition]
 
 
+def forward_to(others: Others, topic: str) -> Callable[[list[Record]], None]:
+    """Return the `polled` argument with which a read of `topic` in kafka.scan calls `others` after each poll."""
+    return lambda records: others([record for record in records if record.topic != topic], bool(records))
+
+
 def probe_of(record: Record, domain: str) -> StampsProbe:
     """Decode a stamps record. Raises WireError if it is malformed or belongs to another domain or partition."""
     batch = decode_heading(record.value)

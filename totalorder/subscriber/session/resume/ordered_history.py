@@ -11,7 +11,7 @@ from totalorder.errors import Error
 from totalorder.kafka.scan import read_onward
 from totalorder.kafka.transport import Partition, Record, Transport
 from totalorder.sequencer.wire.safe_json import parse_json
-from totalorder.subscriber.fetch.stamps_scanner import Others
+from totalorder.subscriber.fetch.stamps_scanner import Others, forward_to
 
 SEQUENCE = "totalorder.sequence"
 """The last header of each record that an export writes."""
@@ -97,7 +97,4 @@ def _offsets(transport: Transport, topic: str) -> range:
 
 
 def _read(transport: Transport, topic: str, offsets: range, others: Others) -> list[Record]:
-    def polled(records: list[Record]) -> None:
-        others([record for record in records if record.topic != topic], bool(records))
-
-    return read_onward(transport, Partition(topic, 0), offsets.start, offsets.stop, polled)
+    return read_onward(transport, Partition(topic, 0), offsets.start, offsets.stop, forward_to(others, topic))
