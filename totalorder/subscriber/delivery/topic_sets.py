@@ -12,7 +12,7 @@ import numpy.typing as npt
 from totalorder.errors import Contradiction, EventsLost
 from totalorder.sequencer.wire.control import Link
 from totalorder.sequencer.wire.names import DomainTopics, is_split
-from totalorder.sequencer.wire.position import AcknowledgedProgress, partitions_of
+from totalorder.sequencer.wire.position import AcknowledgedProgress
 from totalorder.sequencer.wire.stamps import StampedBatch
 from totalorder.subscriber.delivery.rows import are_next
 from totalorder.subscriber.delivery.topic_set_change import (
@@ -228,10 +228,6 @@ class TopicSets:
     def partitions(self) -> set[int]:
         """The stamps partitions that the active set needs."""
         return needed_partitions(self.stamps_partitions, self.topics, self.scope)
-
-    def partitions_of(self, *sets: Mapping[int, str]) -> set[int]:
-        """Return the stamps partitions that hold the stamps of these sets."""
-        return partitions_of((name for topics in sets for name in topics.values()), self.stamps_partitions)
 
     def intervals(self) -> list[Interval]:
         """Return the active and upcoming sets, each with the last g at which it applies.

@@ -3,6 +3,7 @@
 from dataclasses import dataclass
 from typing import Literal
 
+from totalorder.sequencer.wire.names import stamps_partition
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.subscriber.delivery.event_partition import EventPartition, record_label
 from totalorder.subscriber.delivery.events import SubscriptionBuffers
@@ -121,7 +122,7 @@ def _unstamped(sets: TopicSets, stamps: Stamps, state: EventPartition) -> Wait |
     topic = state.first_topic
     if topic not in sets.names or state.pending_offsets.next is not None:
         return None  # a stamped event is already queued in the order
-    if not sets.partitions_of({topic: sets.names[topic]}) <= stamps.parts.keys():
+    if stamps_partition(sets.names[topic], sets.stamps_partitions) not in stamps.parts:
         return None  # its set starts after a split that reading has not reached
     part = stamps.holding(topic)
     return Wait(

@@ -199,7 +199,7 @@ class LiveSubscription(LiveSession[Session]):
         selection.requests = [(at, one) for at, one in selection.requests if subscription.is_takeover(at, one)][:1]
         self._rival_at = min(self._rival_at, now) if selection.requests else math.inf
         if now >= self._rival_at + wait_s:
-            raise subscription.fenced(subscription.generation + 1)
+            raise subscription.requests.fenced(subscription.generation + 1)
 
     def check_successor(self) -> None:
         """Read the control topic to its end, for a short time. Raises Fenced if it has the request of a successor."""
@@ -257,11 +257,11 @@ class LiveSubscription(LiveSession[Session]):
     def await_job(self) -> None:
         """Wait until the job seems ready for a request. After SequencerUnavailable, delivery can continue."""
         subscription = self.stamped.subscription
-        answered = subscription.answered
+        answered = subscription.requests.answered
         if subscription.is_predicted:
             self._await(lambda: not subscription.is_predicted)
         elif self._live_feed.is_job_down and not self.ledger.pending and subscription.hurry():
-            self._await(lambda: subscription.answered > answered)
+            self._await(lambda: subscription.requests.answered > answered)
         self._await(self._is_settled)
 
     def settle(self) -> None:
@@ -357,7 +357,8 @@ class LiveSubscription(LiveSession[Session]):
                 self.stamped.close(save=False)
                 raise
             self.pass_acknowledgements()
-            self.stamped.close(save=save, unconfirmed_g=self.stamped.allowed_g if self.ledger.pending else 0)
+            unconfirmed_g = self.stamped.reservations.allowed_g if self.ledger.pending else 0
+            self.stamped.close(save=save, unconfirmed_g=unconfirmed_g)
 
     def _wait_for_last(self) -> None:
         with suppress(BrokerUnavailable):  # closing the stamped session reports the outage

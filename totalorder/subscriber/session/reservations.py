@@ -77,14 +77,17 @@ class Reservations:
         return self.still_holds() and self._ready.first_g <= self.allowed_g
 
     def reserve(self, through: int) -> None:
-        """Reserve every event up to g `through`, stamped or not, in the same way. `allowed_g` shows the result."""
+        """Reserve every event up to g `through`, stamped or not, in the same way. Raises Fenced.
+
+        `allowed_g` shows the result.
+        """
         with suppress(BrokerUnavailable):  # poll enforces the outage timeout
             if through > self._positions.reserved_g:
                 self._committer.reserve(through, TIMED_SEND_S)
             self.still_holds()
 
     def still_holds(self) -> bool:
-        """Return whether ownership was confirmed, and advance `allowed_g`. See OwnershipCheck.look."""
+        """Return whether ownership was confirmed, and advance `allowed_g`. See OwnershipCheck.check."""
         confirmed = self._ownership.check(self._positions.partition, self._positions.reserved_g)
         self.allowed_g = max(self.allowed_g, confirmed or 0)
         return confirmed is not None

@@ -139,7 +139,7 @@ class Session(StampedSession[DeliveryMachine]):
         try:
             self._adopt(takeover.take_over(choice, self._tails))
             self.observer.started()
-            while not self._reservations.still_holds() or self._fetcher.has_gap:
+            while not self.reservations.still_holds() or self._fetcher.has_gap:
                 self._await(Wait(kind="log", topic=self._names.grants))
             if self._committer.must_reset_store:
                 assert self.subscription.grant is not None
@@ -167,7 +167,7 @@ class Session(StampedSession[DeliveryMachine]):
 
         self._committer.acknowledged_ahead = self.observer.acknowledged_ahead
         self._committer.finished_offsets = self.observer.finished_offsets
-        self._reservations = Reservations(
+        self.reservations = Reservations(
             self.ready,
             self._positions,
             self._committer,
@@ -275,7 +275,7 @@ class Session(StampedSession[DeliveryMachine]):
         While events are ready, only unstamped events count: other data is not fetched while the queue is full enough.
         If ready events are being withheld, the reason for that counts instead.
         """
-        if (self.ready and self._reservations.is_withheld) or self._fetcher.has_gap:
+        if (self.ready and self.reservations.is_withheld) or self._fetcher.has_gap:
             return [Wait(kind="log", topic=self._names.grants)]
         if self._machine.is_halted:
             return [Wait(kind="grant")] if self.subscription.has_open_request else []
@@ -353,7 +353,7 @@ class Session(StampedSession[DeliveryMachine]):
     def free_g(self) -> int:
         """The g up to which ready events need neither a reservation nor a callback."""
         change_g = self.reporter.through
-        return self._reservations.allowed_g if change_g is None else min(self._reservations.allowed_g, change_g)
+        return self.reservations.allowed_g if change_g is None else min(self.reservations.allowed_g, change_g)
 
     def deliver_next(self) -> Event | Lost | None:
         """Return the next ready event, or None if Kafka is unreachable or a callback must run first.
@@ -363,7 +363,7 @@ class Session(StampedSession[DeliveryMachine]):
         if self.reporter.through is not None and self.reporter.holds_back(self.ready.first_g):
             return None
         self.ready.check_next()
-        if self.ready.front.g > self._reservations.allowed_g and not self._reserve_ready():
+        if self.ready.front.g > self.reservations.allowed_g and not self._reserve_ready():
             return None
         return self.confirm_next()
 
@@ -395,7 +395,7 @@ class Session(StampedSession[DeliveryMachine]):
         if self.reporter.through is not None and self.reporter.holds_back(self.ready.first_g):
             return EventBatch((), ())
         self.ready.check_next()
-        if self.ready.first_g > self._reservations.allowed_g and not self._reserve_ready(max_events):
+        if self.ready.first_g > self.reservations.allowed_g and not self._reserve_ready(max_events):
             return EventBatch((), ())
         return self._take_batch(max_events, self.free_g)
 
@@ -411,7 +411,7 @@ class Session(StampedSession[DeliveryMachine]):
     def _reserve_ready(self, least: int = 1) -> bool:
         """Write a delivery reservation, and return whether the next events may be delivered."""
         self._gather()
-        return self._reservations.reserve_ready(least)
+        return self.reservations.reserve_ready(least)
 
     def _gather(self) -> None:
         """Fetch more of a backlog before reserving, because a reservation costs as much as a few hundred events."""
@@ -423,18 +423,18 @@ class Session(StampedSession[DeliveryMachine]):
     def _is_awake(self) -> bool:
         """Return whether it is safe to send a request for the id now. `_require_awake` is the blocking version."""
         self._ownership.note()
-        return not self._ownership.slept or self._reservations.still_holds()
+        return not self._ownership.slept or self.reservations.still_holds()
 
     def _require_awake(self) -> None:
         """After a long suspension, confirm ownership of the id before sending a request. Raises Fenced."""
         self._ownership.note()
-        while self._ownership.slept and not self._reservations.still_holds():
+        while self._ownership.slept and not self.reservations.still_holds():
             self._await(Wait(kind="log", topic=self._names.positions))
 
     def check_successor(self) -> None:
         """Read the grants to their end. Raises Fenced if another process has taken over the id."""
         self._waiting.restart()
-        while not self._reservations.still_holds():
+        while not self.reservations.still_holds():
             self._await(Wait(kind="log", topic=self._names.grants))
 
     def acknowledge(self, sequence: int) -> None:
@@ -473,15 +473,6 @@ class Session(StampedSession[DeliveryMachine]):
         self._save_at = min(self._save_at, self._clock() + (self._options.save_interval_s or _FOLLOW_S))
 
     # --- for live delivery --------------------------------------------------------------------------------------------
-
-    @property
-    def allowed_g(self) -> int:
-        """The g up to which a confirmed reservation allows delivery."""
-        return self._reservations.allowed_g
-
-    def reserve(self, through: int) -> None:
-        """Try to raise `allowed_g` to `through`. Raises Fenced."""
-        self._reservations.reserve(through)
 
     def acknowledge_soon(self, sequence: int) -> None:
         """Acknowledge like `acknowledge`, but leave the write to the next `save_if_due` or periodic save."""
@@ -587,7 +578,7 @@ class Session(StampedSession[DeliveryMachine]):
             if self._takeover is not None:
                 self._takeover.note_positions(records)
             elif (later := self._positions.later(records, self.subscription.generation)) is not None:
-                raise self.subscription.fenced(later)
+                raise self.subscription.requests.fenced(later)
         else:
             self.subscription.selector.take(records)
 
@@ -653,7 +644,7 @@ class Session(StampedSession[DeliveryMachine]):
             self.save_within(0.0)
             return
         if self.stored is not None and granted.generation == self.subscription.followed:
-            self._committer.extended(granted, self._reservations.next_g)
+            self._committer.extended(granted, self.reservations.next_g)
             return
         # Save before delivering under this grant, so that a crash leaves a position that includes the grant.
         self._committer.granted(granted, self.ready.origin)
@@ -667,7 +658,7 @@ class Session(StampedSession[DeliveryMachine]):
             interval = min(interval, _FOLLOW_S)
         try:
             if self.subscription.generation:
-                self._committer.save(self._reservations.next_g, always=always, timeout_s=timeout_s, carries=carries)
+                self._committer.save(self.reservations.next_g, always=always, timeout_s=timeout_s, carries=carries)
         finally:
             self._save_at = self._clock() + interval  # from the end, so that slow saves do not run back to back
 

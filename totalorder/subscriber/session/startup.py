@@ -26,7 +26,7 @@ from totalorder.subscriber.positions.store_sync import StoreSync, without_store
 from totalorder.subscriber.reading.topic_filter import TopicFilter
 from totalorder.subscriber.receipts.carried import carried_in
 from totalorder.subscriber.receipts.log import ReceiptLog
-from totalorder.subscriber.session.deadline import WARN_S, RequestDeadline
+from totalorder.subscriber.session.deadline import TIMED_SEND_S, WARN_S, RequestDeadline
 from totalorder.subscriber.session.grant_history import GrantHistory
 from totalorder.subscriber.session.inheritance import InheritanceCheck
 from totalorder.subscriber.session.resume.completeness import (
@@ -233,7 +233,7 @@ class Takeover:
 
     def withdraw(self) -> None:
         """Undo the request of a start that has failed: end a new subscription, or restore the topics of an old one."""
-        self._subscription.withdraw()
+        self._subscription.requests.withdraw(TIMED_SEND_S)
         if self._changes_topics and self._positions.last is None:
             self._subscription.restore(self._former, self._former_lease_s, self._ends)
 
@@ -339,7 +339,7 @@ class Takeover:
             self._waiting.needs_job(need, 0.0 if is_down else WARN_S)
         elif tails is not None:  # a slow first grant is no reason for a warning
             self._waiting.needs_job(need, WARN_S, tails.is_job_down)
-        if holder is not None and may_disturb and not self._subscription.is_offered:
+        if holder is not None and may_disturb and not self._subscription.requests.is_offered:
             self._subscription.await_job(holder)
             self._waiting.restart()
 
@@ -362,7 +362,7 @@ class Takeover:
         if self._options.start != "now":
             saved, reserved_g = positions.newest(records)
             if saved is not None and saved.generation > generation:
-                raise self._subscription.fenced(saved.generation)
+                raise self._subscription.requests.fenced(saved.generation)
         if self._stored is None and saved is not None and saved.stored and self._options.start == "saved":
             raise without_store(self._options.id)
         return saved, reserved_g

@@ -6,7 +6,7 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 
-from totalorder.errors import BrokerUnavailable, Fenced, SubscriptionEnded
+from totalorder.errors import BrokerUnavailable, SubscriptionEnded
 from totalorder.kafka.transport import Partition, Transport
 from totalorder.sequencer.wire.control import Answer, Grant, Renewed, Subscribe, Unsubscribe, refuses_as_unsigned
 from totalorder.sequencer.wire.names import DomainTopics, is_live_nonce
@@ -60,7 +60,7 @@ class SubscriptionManager:
         self._names = DomainTopics(domain=options.domain)
 
         self._wait = partial(wait, _GRANT, "it did not respond to the request")
-        self._requests = ControlClient(transport, options, self._wait)
+        self.requests = ControlClient(transport, options, self._wait)
         self._hurried = -1
         """The control offset of the last renewal from `hurry`."""
         self.selector = TopicSelector(
@@ -81,7 +81,7 @@ class SubscriptionManager:
 
     def subscribe(self, topics: tuple[str, ...], ends: dict[int, int]) -> int:
         """Subscribe, wait for the grant and return its generation."""
-        return self._requests.request(self._request(topics, ends))
+        return self.requests.request(self._request(topics, ends))
 
     def _request(
         self, topics: tuple[str, ...], ends: dict[int, int], *, follows: bool = False
@@ -111,13 +111,13 @@ class SubscriptionManager:
         generation = self.subscribe(topics, self.stamps_ends())
         if self.generation != generation:
             # The subscription ended while the response was in flight, so no process would use the new grant.
-            self.withdraw()
+            self.requests.withdraw(TIMED_SEND_S)
             raise self.ended()
 
     @property
     def has_open_request(self) -> bool:
         """Whether a background request is waiting for its response."""
-        return self._requests.is_open
+        return self.requests.is_open
 
     def follow(self, is_awake: Callable[[], bool]) -> None:
         """Request topics that newly match the pattern, without waiting. With m = 1, delivery does not wait either.
@@ -126,7 +126,7 @@ class SubscriptionManager:
         """
         if self.selector.pattern is None:
             return
-        if self.grant is None or self._requests.is_open or self._requests.lapsed or self.is_over:
+        if self.grant is None or self.requests.is_open or self.requests.lapsed or self.is_over:
             return
         topics = self.selector.due(self.grant.topics)
         if topics is not None:
@@ -138,88 +138,74 @@ class SubscriptionManager:
         self._begin(self.grant.topics, is_awake)
 
     def _begin(self, topics: tuple[str, ...], is_awake: Callable[[], bool], *, follows: bool = False) -> None:
-        self._requests.check()
-        generation = self._requests.latest
+        self.requests.check()
+        generation = self.requests.latest
         with suppress(BrokerUnavailable):  # poll enforces the outage timeout
             # is_awake reads responses. If one of them changes the subscription, `topics` may be out of date.
-            if is_awake() and self._requests.latest == generation:
+            if is_awake() and self.requests.latest == generation:
                 ends = self.stamps_ends(once=True)
-                self._requests.submit(self._request(topics, ends, follows=follows), TIMED_SEND_S)
+                self.requests.submit(self._request(topics, ends, follows=follows), TIMED_SEND_S)
 
     def _trigger_batch(self) -> None:
         """Trigger a sequencer batch by sending a renewal. Without a grant it is rejected, which is harmless."""
-        self._requests.renew(self.generation or self._requests.latest + 1, None)
+        self.requests.renew(self.generation or self.requests.latest + 1, None)
 
     def renew(self, now: float) -> None:
         """Renew the lease if it is due. After BrokerUnavailable, it is due again soon."""
         if now >= self.renew_at and self.finished is None:
             self.renew_at = now + min(self._options.lease_s / 3, TIMED_SEND_S)
-            self._renewal = self._requests.renew(self.generation, TIMED_SEND_S)
+            self._renewal = self.requests.renew(self.generation, TIMED_SEND_S)
             self._reporter.renewal_sent()
             self.renew_at = now + self._options.lease_s / 3
 
     def unsubscribe(self) -> None:
         """Unsubscribe and wait for the sequencer's response."""
-        self._requests.request(
+        self.requests.request(
             lambda generation: Unsubscribe(id=self._options.id, generation=generation, nonce=self._nonce)
         )
         self.renew_at = math.inf
 
-    def withdraw(self) -> None:
-        """See ControlClient.withdraw."""
-        self._requests.withdraw(TIMED_SEND_S)
-
     def restore(self, topics: tuple[str, ...], lease_s: int, ends: dict[int, int]) -> None:
         """Request the topics that the id had before a failed start. See GrantHistory.forget_withdrawn."""
         make = self._request(topics, ends)
-        self._requests.replace_request(lambda number: replace(make(number), lease_s=lease_s), TIMED_SEND_S)
+        self.requests.replace_request(lambda number: replace(make(number), lease_s=lease_s), TIMED_SEND_S)
 
     def started(self) -> None:
         """Mark the subscription as in use, so that withdrawing a later request does not discard its pending events."""
-        self._requests.vacant = False
+        self.requests.vacant = False
 
     def hurry(self) -> bool:
         """Request a batch now, and return whether such a request awaits its response.
 
         With trigger_ms="auto", the job assumes that live subscribers do not wait for stamps.
         """
-        is_due = self.answered >= self._hurried and not self._requests.is_open and not self._requests.lapsed
+        is_due = self.requests.answered >= self._hurried and not self.requests.is_open and not self.requests.lapsed
         if is_due and self.generation and not self.is_over and is_live_nonce(self._nonce):
             with suppress(BrokerUnavailable):  # the batch comes a little later
-                self._hurried = self._requests.renew(self.generation, TIMED_SEND_S)
-        return self.answered < self._hurried
+                self._hurried = self.requests.renew(self.generation, TIMED_SEND_S)
+        return self.requests.answered < self._hurried
 
     # --- without the job ----------------------------------------------------------------------------------------------
 
     @property
-    def answered(self) -> int:
-        """The offset of the last control record that has a response."""
-        return self._requests.answered
-
-    @property
-    def is_offered(self) -> bool:
-        """Whether `subscribe` would wait for the request from `offer`, instead of sending one."""
-        return self._requests.is_offered
-
-    @property
     def is_predicted(self) -> bool:
         """Whether this process relies on a grant that has yet to come."""
-        return self._requests.prediction is not None
+        return self.requests.prediction is not None
 
     def offer(self, topics: tuple[str, ...], ends: dict[int, int], generation: int) -> int:
         """Request a generation without waiting, and return the request's control offset."""
-        return self._requests.offer(self._request(topics, ends), generation)
+        return self.requests.offer(self._request(topics, ends), generation)
 
     def await_response(self, timeout_s: float) -> bool:
         """Return whether the job responds to the open request in this time."""
         deadline = self._clock() + timeout_s
-        while self._requests.is_open and self._clock() < deadline:
+        while self.requests.is_open and self._clock() < deadline:
             self._wait()
-        return not self._requests.is_open
+        return not self.requests.is_open
 
     def assume(self, prediction: Prediction) -> None:
         """Continue as if the offered request had been granted."""
-        self._requests.assume(prediction)
+        self.requests.assume(prediction)
         self.generation = prediction.generation
         self.grant = prediction.base
 
@@ -227,20 +213,20 @@ class SubscriptionManager:
         """Return whether a request of this id has no response yet, and will be granted to another process."""
         if self.grant is None or self._options.control_key or (self.has_open_request and not self.is_predicted):
             return False
-        is_next = offset > self.answered and request.generation == self.generation + 1
+        is_next = offset > self.requests.answered and request.generation == self.generation + 1
         return is_next and request.nonce != self._nonce and set(request.topics) == set(self.grant.topics)
 
     def await_job(self, holder: Grant) -> None:
         """Wait until the job responds. An unanswered `subscribe` would stop live delivery to the id's holder."""
-        offset = self._requests.probe(holder)
-        while self.answered < offset:
+        offset = self.requests.probe(holder)
+        while self.requests.answered < offset:
             self._wait()
 
     # --- responses ----------------------------------------------------------------------------------------------------
 
     def note(self, answer: Answer) -> None:
         """Process the next grants record."""
-        self._requests.note(answer)
+        self.requests.note(answer)
         self.selector.note(answer)
         # A nonce is not secret: another tenant may use it with its own id.
         is_own = (answer.id, answer.nonce) == (self._options.id, self._nonce)
@@ -273,10 +259,6 @@ class SubscriptionManager:
     def is_over(self) -> bool:
         """Whether no more requests can be sent. Events may still be pending."""
         return self.ending or self.finished is not None
-
-    def fenced(self, generation: int) -> Fenced:
-        """See ControlClient.fenced."""
-        return self._requests.fenced(generation)
 
     def ended(self) -> SubscriptionEnded:
         """Return the error that explains why the subscription ended."""

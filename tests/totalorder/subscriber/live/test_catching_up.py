@@ -7,7 +7,7 @@ import pytest
 from live_delivery.domain import LiveSimulation, drain, values
 
 from totalorder.subscriber.live.schedule import StampSchedule
-from totalorder.subscriber.session.session import Session
+from totalorder.subscriber.session.reservations import Reservations
 from totalorder.testing.kafka import SimTransport
 
 SLICE_S, SLICE_EVENTS = 0.01, 40
@@ -18,14 +18,14 @@ class Load:
 
     def __init__(self, sim, monkeypatch):
         self.sim, self.at, self.events, self.reservations = sim, sim.now, 0, 0
-        sim.running, reserve = False, Session.reserve
+        sim.running, reserve = False, Reservations.reserve
 
-        def slowly(session, through):
+        def slowly(reservations, through):
             self.reservations += 1
             self.run(SLICE_S)
-            reserve(session, through)
+            reserve(reservations, through)
 
-        monkeypatch.setattr(Session, "reserve", slowly)
+        monkeypatch.setattr(Reservations, "reserve", slowly)
 
     def run(self, seconds):
         self.sim.now += seconds

@@ -157,7 +157,7 @@ def test_subscriber_starts_and_runs_during_continuous_saves_and_grants(topic: st
 
     def meanwhile() -> None:
         if topic == "d.grants":
-            other._session.subscription._requests.renew(other._session.subscription.generation, 2.0)
+            other._session.subscription.requests.renew(other._session.subscription.generation, 2.0)
             sim.tick(0)
         else:
             other._session.save(always=True)
@@ -177,7 +177,7 @@ def test_start_may_exceed_its_timeout_while_reading_progresses() -> None:
     sim = Simulation(stamps_partitions=1)
     other = sim.subscriber("b", id="other")
     for _ in range(60):
-        other._session.subscription._requests.renew(other._session.subscription.generation, 2.0)
+        other._session.subscription.requests.renew(other._session.subscription.generation, 2.0)
         sim.tick(0.01)
     slow = sim.transport()
     slow.most = 1
@@ -197,7 +197,7 @@ def test_reader_start_times_out_only_without_progress(topic: str) -> None:
     sim.publish("a")
     other = sim.subscriber("a", id="other")
     for _ in range(60):
-        other._session.subscription._requests.renew(other._session.subscription.generation, 2.0)
+        other._session.subscription.requests.renew(other._session.subscription.generation, 2.0)
         sim.publish("b")
         sim.tick(0.01)
     other.close()
@@ -218,7 +218,7 @@ def test_subscriber_with_delayed_responses_starts_and_runs_during_continuous_gra
     other = sim.subscriber("b", id="other")
 
     def meanwhile() -> None:
-        other._session.subscription._requests.renew(other._session.subscription.generation, 2.0)
+        other._session.subscription.requests.renew(other._session.subscription.generation, 2.0)
         sim.tick(0)
 
     subscriber = sim.subscriber("a", transport=Late(sim, "d.grants", meanwhile), start_timeout_s=20)
@@ -235,7 +235,7 @@ def test_resumed_ownership_check_does_not_cover_later_reservations() -> None:
     other = sim.subscriber("b", id="other")
 
     def meanwhile() -> None:
-        other._session.subscription._requests.renew(other._session.subscription.generation, 2.0)
+        other._session.subscription.requests.renew(other._session.subscription.generation, 2.0)
         sim.tick(0)
 
     first = sim.subscriber("a", transport=Late(sim, "d.grants", meanwhile), save_interval_s=1e6)

@@ -138,7 +138,7 @@ def test_delivery_continues_while_the_response_is_pending() -> None:
         sim.publish("a")
     sim.tick(0)
     sim.running = False
-    got = until(subscriber, lambda: subscriber._session.subscription._requests.is_open)
+    got = until(subscriber, lambda: subscriber._session.subscription.requests.is_open)
     control = sim.kafka.end(Partition("d.control", 0))
     got += iter(lambda: subscriber.poll(1), None)
     assert summary(got) == [(event.g, "a", number) for number, event in enumerate(got, 1)]
@@ -441,7 +441,7 @@ def test_change_waits_for_the_pending_response() -> None:
     sim.publish("c")
     sim.tick(0)
     sim.running = False
-    until(subscriber, lambda: subscriber._session.subscription._requests.is_open)
+    until(subscriber, lambda: subscriber._session.subscription.requests.is_open)
     sim.running = True
     subscriber.subscribe(["c"])
     assert [grant.topics for grant in own(sim)] == [("a", "b"), ("a", "b", "d1"), ("c",)]
@@ -456,7 +456,7 @@ def test_unsubscribe_waits_for_the_pending_response() -> None:
     sim.publish("a")
     sim.tick(0)
     sim.running = False
-    until(subscriber, lambda: subscriber._session.subscription._requests.is_open)
+    until(subscriber, lambda: subscriber._session.subscription.requests.is_open)
     sim.running = True
     subscriber.unsubscribe()
     rest(subscriber)
@@ -507,7 +507,7 @@ def test_change_resends_a_request_that_may_have_been_written() -> None:
     admit(sim, "d1")
     sim.publish("c")
     transport.refused = {"d.control": BrokerUnavailable("silence")}
-    until(subscriber, lambda: subscriber._session.subscription._requests._request is not None)
+    until(subscriber, lambda: subscriber._session.subscription.requests._request is not None)
     transport.refused = {}
     subscriber.subscribe(["c"])
     assert [grant.topics for grant in own(sim)] == [("a", "b"), ("a", "b", "d1"), ("c",)]
@@ -534,7 +534,7 @@ def test_no_request_is_sent_after_the_lease_expires() -> None:
     sim.sequencer.time_ms += 100_000
     sim.publish("c")
     sim.tick(0)
-    while not subscriber._session.subscription._requests.lapsed:
+    while not subscriber._session.subscription.requests.lapsed:
         subscriber._session.pump(0)
     assert subscriber._session.subscription.finished is None  # earlier pending events have not arrived
     admit(sim, "d1")

@@ -79,17 +79,17 @@ class SubscriptionGate(Gate):
 
     def reserve(self) -> bool:
         """See Gate."""
-        if self._needed_g > self._stamped.allowed_g:
+        if self._needed_g > self._stamped.reservations.allowed_g:
             self._reserve()
             self._confirm()
-            if self._needed_g > self._stamped.allowed_g:
+            if self._needed_g > self._stamped.reservations.allowed_g:
                 return False
         self.note_activity()
         return True
 
     def extend(self) -> None:
         """Extend the reservation before it runs out, unless the subscriber is idle."""
-        is_short = self._needed_g + self._span.expected // 2 > self._stamped.allowed_g
+        is_short = self._needed_g + self._span.expected // 2 > self._stamped.reservations.allowed_g
         if is_short and self._clock() < self._active_until and self.obstacle() is None:
             self._reserve()
 
@@ -98,13 +98,13 @@ class SubscriptionGate(Gate):
         self._active_until = self._clock() + _ACTIVE_S
 
     def _reserve(self) -> None:
-        self._stamped.reserve(min(MAX_COUNT, self._span.choose(self._clock(), self._needed_g)))
+        self._stamped.reservations.reserve(min(MAX_COUNT, self._span.choose(self._clock(), self._needed_g)))
 
     def is_next_free(self) -> bool:
         """See Gate."""
         stamped = self._stamped
         if not stamped.ready:
-            return self._needed_g <= stamped.allowed_g
+            return self._needed_g <= stamped.reservations.allowed_g
         return stamped.ready.first_g <= self.stamped_g_limit()
 
     def stamped_g_limit(self) -> int:
@@ -113,7 +113,7 @@ class SubscriptionGate(Gate):
 
     def g_limit(self) -> int:
         """See Gate."""
-        return self._stamped.allowed_g
+        return self._stamped.reservations.allowed_g
 
     def tag(self) -> Tag | None:
         """Return the tag of the next live event.

@@ -123,7 +123,7 @@ class EarlyStart:
         """Request the next free generation, and return the predicted grant."""
         subscription = self._subscription
         options = self._options
-        answered = subscription.answered
+        answered = subscription.requests.answered
         begin = max(base.offset, answered - _ANSWERED)
 
         def last() -> Prediction:
@@ -143,7 +143,7 @@ class EarlyStart:
             if (before := last()).nonce == options.nonce:
                 return before
             if before.offset > offset:
-                raise subscription.fenced(before.generation)
+                raise subscription.requests.fenced(before.generation)
         raise NeedsJob("other processes keep taking over the id")
 
     # --- the position -------------------------------------------------------------------------------------------------
