@@ -81,7 +81,8 @@ class DeliveryMachine:
     ) -> None:
         self._id = id
         self._domain = domain
-        self._delivered_through = delivered_through
+        self.delivered_through = delivered_through
+        """A previous process may have delivered events up to this g."""
         self._create_successor = partial(
             DeliveryMachine,
             id=id,
@@ -152,7 +153,7 @@ class DeliveryMachine:
         if isinstance(answer, Grant | Ended):
             self._grants.take(answer)
             if self._deliverer.delivered_through == NEVER and self._life.is_granted:
-                self._delivered_through = self._deliverer.delivered_through = max(self._delivered_through, answer.g)
+                self.delivered_through = self._deliverer.delivered_through = max(self.delivered_through, answer.g)
         elif isinstance(answer, Retired):
             self._switcher.retired.append(answer)
             self._events.retire(KafkaTopic(answer.topic, answer.topic_id), answer.g)
@@ -279,7 +280,7 @@ class DeliveryMachine:
         assert self._hole is not None, "only a halted machine has a successor"
         position, passed_over = skip_gap(self._reached(), self.changes, self._notices.pending, beyond)
         later = self._create_successor(
-            position=position, after_gap=beyond.marks, delivered_through=self._delivered_through
+            position=position, after_gap=beyond.marks, delivered_through=self.delivered_through
         )
         if passed_over is not None:
             later._effects.append(self._deliverer.gap_notice(self._hole, passed_over, position.g))
@@ -386,11 +387,6 @@ class DeliveryMachine:
     def stamps_partitions(self) -> int:
         """The number of stamps partitions at the point being read."""
         return self._sets.stamps_partitions
-
-    @property
-    def delivered_through(self) -> int:
-        """A previous process may have delivered events up to this g."""
-        return self._delivered_through
 
     @property
     def acknowledged_sequence(self) -> int:

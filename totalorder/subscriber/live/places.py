@@ -146,31 +146,28 @@ class PositionIssuer:
         """The `scope_of` the reader's topics."""
         self.last = PositionParts(0, "f", (0,), None, None)
         """The newest position that was issued, or the start."""
-        self._g = 0
+        self.g = 0
+        """The g through which every event is delivered and confirmed."""
 
     def start_at(self, g: int, resumed: LivePosition | None) -> None:
         """Set the start, and the live position that it was resolved from."""
-        self._g, self.last = g, PositionParts(g, "f", (0,) if resumed is None else resumed.key, None, None)
-
-    @property
-    def g(self) -> int:
-        """The g through which every event is delivered and confirmed."""
-        return self._g
+        self.g = g
+        self.last = PositionParts(g, "f", (0,) if resumed is None else resumed.key, None, None)
 
     def passed(self, g: int) -> None:
         """Note that every event through `g` is delivered and confirmed."""
-        if g > self._g:
-            self._g = g
+        if g > self.g:
+            self.g = g
 
     def live(self, record: Located, key: Key, last_g: int) -> PositionParts:
         """Return the position of the ledger's newest live delivery, whose g is at most `last_g`."""
-        self.last = PositionParts(self._g, "e", key, record, self._window(last_g))
+        self.last = PositionParts(self.g, "e", key, record, self._window(last_g))
         return self.last
 
     def of_run(self, keys: Ints, last_g: Ints, checksums: Ints) -> LivePositions:
         """Return the positions that the next live deliveries will have. It issues none of them."""
         queue = self._unconfirmed
-        return LivePositions(self._g, self.scope, queue.prefix, queue.count, checksums, last_g, keys)
+        return LivePositions(self.g, self.scope, queue.prefix, queue.count, checksums, last_g, keys)
 
     def stamped(self, g: int, record: Located, key: Key) -> PositionParts:
         """Return the position of an event that its stamp delivered. `key` may be only the slice time, or empty."""
@@ -193,16 +190,16 @@ class PositionIssuer:
         last = self.last
         end = last.key if time_ms is None else max(last.key, (time_ms + 1,))
         if unstamped is not None and end > last.key and last.kind != "b":
-            self.last = PositionParts(self._g, "p", end, unstamped, self._window(last_g))
+            self.last = PositionParts(self.g, "p", end, unstamped, self._window(last_g))
         elif not self._unconfirmed and (last.window is None or (time_ms is not None and unstamped is None)):
             end = end if unstamped is None else last.key
-            if (self._g, end) != (last.g, last.key):
-                self.last = PositionParts(self._g, "f", end, None, None)
+            if (self.g, end) != (last.g, last.key):
+                self.last = PositionParts(self.g, "f", end, None, None)
         return self.last
 
     def _window(self, last_g: int) -> tuple[int, int, int, int, int]:
         queue = self._unconfirmed
-        return max(queue.count, last_g - self._g), queue.count, self.scope, queue.checksum, queue.prefix
+        return max(queue.count, last_g - self.g), queue.count, self.scope, queue.checksum, queue.prefix
 
 
 def last_record(events: EventColumns) -> Located:

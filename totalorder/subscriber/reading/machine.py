@@ -93,7 +93,9 @@ class ReaderMachine:
         """The g that delivery has reached."""
         self._complete_g = after
         """Every wanted event through this position is delivered or waits in line."""
-        self._all_known = self._stopped = self._has_gap = False
+        self.done = False
+        """Whether every wanted event is delivered and no more will follow."""
+        self._all_known = self._has_gap = False
 
     # --- inputs -------------------------------------------------------------------------------------------------------
 
@@ -184,11 +186,6 @@ class ReaderMachine:
         return self._flush()
 
     # --- queries ------------------------------------------------------------------------------------------------------
-
-    @property
-    def done(self) -> bool:
-        """Whether every wanted event is delivered and no more will follow."""
-        return self._stopped
 
     @property
     def missing(self) -> MissingEvent | None:
@@ -318,8 +315,8 @@ class ReaderMachine:
                 break
             self._report_loss(self._notices.popleft())
         self._batches.regulate(len(self._line))
-        if self._all_known and not self._stopped and not self._notices and not len(self._line):
-            self._stopped = True
+        if self._all_known and not self.done and not self._notices and not len(self._line):
+            self.done = True
             self._events.stop()
 
     # --- delivery -----------------------------------------------------------------------------------------------------

@@ -40,7 +40,8 @@ class InheritanceCheck:
         self._stored = stored
         self._witnesses = witnesses
         self._history = HistoryCheck(transport, options.domain, waiting.meanwhile)
-        self._row: AnyPosition | None = None
+        self.row: AnyPosition | None = None
+        """The store's position before the request, if it has one in this order."""
         self._note = ""
         self._store_has = f"{stored} has subscriber {options.id!r} at"
 
@@ -49,22 +50,17 @@ class InheritanceCheck:
         self._origin = origin
         start = self._options.start
         if self._stored is not None:
-            self._row, self._note = self._stored.peek(origin, self._options.first_point)
+            self.row, self._note = self._stored.peek(origin, self._options.first_point)
 
-        if self._stored is not None and self._row is not None:
+        if self._stored is not None and self.row is not None:
             witness = Witness.parse(self._note[1:])
             if start == "saved":
-                self._require(self._row, self._store_has, witness)
-            elif str(start) == str(self._row) and witness_of(start) is None:
-                self._check_copied(self._row, witness)
-            self._check_marks(self._row, self._stored.marks)
+                self._require(self.row, self._store_has, witness)
+            elif str(start) == str(self.row) and witness_of(start) is None:
+                self._check_copied(self.row, witness)
+            self._check_marks(self.row, self._stored.marks)
         if isinstance(start, AnyPosition):
             self.check_point("start", start)
-
-    @property
-    def row(self) -> AnyPosition | None:
-        """The store's position before the request, if it has one in this order."""
-        return self._row
 
     def _check_copied(self, row: AnyPosition, witness: Witness | None) -> None:
         """Check a `start` that was copied from the row. The remedy gives that text if only later batches are lost."""
@@ -123,7 +119,7 @@ class InheritanceCheck:
         return False
 
     def _require_saved(self, saved: SavedPosition, witness: Witness) -> None:
-        position = self._row or self._origin.at(saved.position.g)
+        position = self.row or self._origin.at(saved.position.g)
         try:
             self._require(position, f"subscriber {saved.id!r} has saved", witness)
         except HistoryLost as lost:
@@ -135,10 +131,10 @@ class InheritanceCheck:
         self, saved: AcknowledgedProgress | None, reserved_g: int, grant: Grant, answers: Sequence[Answer]
     ) -> None:
         """Refuse a row without a witness if it covers an event that no delivery reservation in Kafka covers."""
-        if self._row is None or self._note or saved is None:
+        if self.row is None or self._note or saved is None:
             return
         after = max(saved.g, reserved_g)
-        row_g = confirmed_of(self._row).g
+        row_g = confirmed_of(self.row).g
         if row_g > grant.g:
             why = f"that is ahead of the domain, whose order ends at g {grant.g}"
         elif row_g > after and (g := self._first_event(saved, after, row_g, grant, answers)):
@@ -146,7 +142,7 @@ class InheritanceCheck:
         else:
             return
         note = "Some events may be repeated. If you have advanced the row yourself, pass its position as start instead"
-        raise history_lost(f"{self._store_has} {self._row}, but {why}", self._origin.at(saved.g), note)
+        raise history_lost(f"{self._store_has} {self.row}, but {why}", self._origin.at(saved.g), note)
 
     def _first_event(
         self, saved: AcknowledgedProgress, after: int, through: int, grant: Grant, answers: Sequence[Answer]
