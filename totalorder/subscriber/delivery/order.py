@@ -37,11 +37,9 @@ class Arrivals(Protocol):
 
     def has_come(self, number: int, offset: int) -> bool:
         """Check cheaply whether a pending event of partition `number` may have another status than NOT_YET."""
-        ...
 
     def statuses(self, rows: Rows) -> Found:
         """Return the status of each row. Rows must be in g order and next in their partitions."""
-        ...
 
 
 class Order(Protocol):
@@ -49,48 +47,39 @@ class Order(Protocol):
 
     def add(self, partition: int, rows: Rows) -> None:
         """Add the rows of a stamps partition's next batch, in g order."""
-        ...
 
     def settle(self, complete_g: int, last: int, *, by_entries: bool) -> Rows | None:
         """Order the rows known so far: all up to `complete_g`, and with `by_entries` those that entries allow.
 
         Another set starts after g `last`. Returns a row whose entries contradict the g order, if there is one.
         """
-        ...
 
     def take(self, through: int, events: Arrivals) -> Taken | None:
         """Remove deliverable rows up to g `through` whose events have arrived, are lost or were compacted.
 
         Returns some of those rows with their statuses, or None if there are none.
         """
-        ...
 
     def switch(self, clock: Clock) -> None:
         """Activate another set, with this clock."""
-        ...
 
     def g_at(self, index: int) -> int:
         """Return the g of the row with this index, or of the last one that could be taken, or 0 if there is none."""
-        ...
 
     @property
     def first_g(self) -> int | None:
         """The smallest g of all known rows."""
-        ...
 
     @property
     def first(self) -> Rows | None:
         """The row with the smallest g."""
-        ...
 
     @property
     def rows(self) -> Rows:
         """All rows, in g order."""
-        ...
 
     def check_whole(self, delivered: Clock) -> None:
         """Check expensive invariants (sequencer/wire/invariants.py). `delivered` is the clock of the rows taken."""
-        ...
 
     def __len__(self) -> int: ...
 

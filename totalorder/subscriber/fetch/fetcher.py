@@ -41,47 +41,36 @@ class FetchListener(Protocol):
 
     def take_answer(self, answer: Answer, /) -> None:
         """Process the next grants record."""
-        ...
 
     def take_gap(self, *, is_open: bool) -> None:
         """Process the opening or closing of a gap in grants. See DomainFetcher.has_gap."""
-        ...
 
     def needs_stamps(self, value: bytes | None, /) -> bool:
         """Return whether a stamps record may have rows that the machine needs. See StampsAssembler."""
-        ...
 
     def take_stamps(self, batch: StampedBatch, offsets: range, /) -> None:
         """Process the next batch of a stamps partition, whose parts lie within `offsets`."""
-        ...
 
     def take_events(self, blocks: list[EventBlock], /) -> None:
         """Process the next records of event partitions. They have no `topics` yet."""
-        ...
 
     def take_deleted(self, source: Source, offset: int, /) -> None:
         """Process the deletion of an event partition's records below `offset`, or of its topic if that is `GONE`."""
-        ...
 
     def take_damage(self, damage: Damage, /) -> None:
         """Process a corrupt batch of an event partition."""
-        ...
 
     def take_truncated(self, source: Source, /) -> None:
         """Process the truncation of an event partition at an unknown offset."""
-        ...
 
     def missing_event(self) -> MissingEvent | None:
         """Return the stamped event that the machine needs next, if it has not arrived."""
-        ...
 
     def take_removed(self, source: Source, end: int, /, *, is_compacted: bool) -> None:
         """Process the reason why an event partition has no other records below `end` than those that have arrived."""
-        ...
 
     def take_others(self, records: list[Record], /) -> None:
         """Process the next records of a domain topic other than stamps and grants."""
-        ...
 
 
 class DomainFetcher:
