@@ -96,37 +96,24 @@ def encode_parts(state: State, max_part_bytes: int = MAX_PART_BYTES) -> Iterator
     packed = bytes(pa.Codec("zstd", compression_level=_LEVEL).compress(raw, asbytes=True))
     begins = range(0, len(packed), max_part_bytes)
     for part, begin in enumerate(begins):
-        headers = {
-            "kind": PART,
-            "version": VERSION,
-            "incarnation": config.incarnation,
-            "batch": state.hot.batch,
-            "shard": config.shard,
-            "digest": _digest_of(raw),
-            "part": part,
-            "parts": len(begins),
-        }
-        yield WireRecord(value=packed[begin : begin + max_part_bytes], headers=_headers(headers))
+        yield WireRecord.of(
+            packed[begin : begin + max_part_bytes],
+            kind=PART,
+            version=VERSION,
+            incarnation=config.incarnation,
+            batch=state.hot.batch,
+            shard=config.shard,
+            digest=_digest_of(raw),
+            part=part,
+            parts=len(begins),
+        )
 
 
 def encode_mark(mark: SnapshotMark) -> WireRecord:
-    """Returns the record for a mark."""
-    content = {
-        "domain": mark.domain,
-        "incarnation": mark.incarnation,
-        "batch": mark.batch,
-        "shards": mark.shards,
-        "cut": mark.cut,
-        "ends": _by_topic(mark.ends),
-        "starts": _by_topic(mark.starts),
-        "topic_order": mark.topic_order,
-        "stamps_begins": mark.stamps_begins,
-        "stamps_ends": mark.stamps_ends,
-        "keys": mark.keys,
-    }
+    """Returns the record for a mark. Its JSON has the mark's fields, in their order."""
+    content = vars(mark) | {"ends": _by_topic(mark.ends), "starts": _by_topic(mark.starts)}
     value = json.dumps(content, separators=(",", ":")).encode()
-    headers = {"kind": MARK, "version": VERSION, "incarnation": mark.incarnation, "batch": mark.batch}
-    return WireRecord(value=value, headers=_headers(headers))
+    return WireRecord.of(value, kind=MARK, version=VERSION, incarnation=mark.incarnation, batch=mark.batch)
 
 
 def decode_mark(value: bytes | None, headers: Mapping[str, bytes], domain: str) -> SnapshotMark | None:
@@ -326,10 +313,6 @@ def _kind(headers: Mapping[str, bytes]) -> str:
             remedy="Upgrade totalorder for this process",
         )
     return kind.decode()
-
-
-def _headers(fields: Mapping[str, object]) -> tuple[tuple[str, bytes], ...]:
-    return tuple((name, str(value).encode()) for name, value in fields.items())
 
 
 def _digest_of(content: bytes) -> str:

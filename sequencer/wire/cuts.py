@@ -369,18 +369,8 @@ def encode_cut(cut: Cut, *, is_key: bool) -> WireRecord:
             f"{len(value)} when compressed",
             remedy="Use fewer event partitions or shorter topic names",
         )
-    return WireRecord(value=value, headers=_headers(cut, is_key=is_key))
-
-
-def _headers(cut: Cut, *, is_key: bool) -> tuple[tuple[str, bytes], ...]:
-    fields: dict[str, str | int] = {
-        "kind": KIND,
-        "version": VERSION if cut.by_slice else 1,
-        "incarnation": cut.incarnation,
-        "cut": cut.cut,
-        "key": int(is_key),
-    }
-    return tuple((name, str(value).encode()) for name, value in fields.items())
+    version = VERSION if cut.by_slice else 1
+    return WireRecord.of(value, kind=KIND, version=version, incarnation=cut.incarnation, cut=cut.cut, key=int(is_key))
 
 
 def _check_limits(cut: Cut) -> None:

@@ -12,7 +12,7 @@ import struct
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
-from functools import lru_cache
+from functools import lru_cache, partial
 from itertools import accumulate, repeat
 from typing import Any
 
@@ -96,6 +96,11 @@ class WireRecord:
     value: bytes
     headers: tuple[tuple[str, bytes], ...]
 
+    @classmethod
+    def of(cls, value: bytes, /, **headers: str | int) -> "WireRecord":
+        """Returns a record with these headers as text, in the given order."""
+        return cls(value=value, headers=tuple((name, str(each).encode()) for name, each in headers.items()))
+
 
 def encode_stamps(stamped: StampedBatch, max_part_bytes: int = MAX_PART_BYTES) -> tuple[WireRecord, ...]:
     """Encodes one batch of one stamps partition as records, in the order in which they must be sent.
@@ -114,26 +119,13 @@ def encode_stamps(stamped: StampedBatch, max_part_bytes: int = MAX_PART_BYTES) -
         raise LimitExceeded(
             f"Batch is too large: batch {stamped.batch} needs {len(values)} parts", remedy="Lower max_events_per_batch"
         )
-    return tuple(
-        WireRecord(value=value, headers=_headers(stamped, part, len(values))) for part, value in enumerate(values)
-    )
+    record = partial(WireRecord.of, kind=KIND, version=VERSION, incarnation=stamped.incarnation, batch=stamped.batch)
+    return tuple(record(value, part=part, parts=len(values)) for part, value in enumerate(values))
 
 
 def bytes_of(rows: StampRows) -> int:
     """Returns the memory used by the stamps, which MAX_BATCH_BYTES limits."""
     return _ROW_BYTES * len(rows) + _ENTRY_BYTES * len(rows.entry_topic)
-
-
-def _headers(stamped: StampedBatch, part: int, parts: int) -> tuple[tuple[str, bytes], ...]:
-    fields: dict[str, str | int] = {
-        "kind": KIND,
-        "version": VERSION,
-        "incarnation": stamped.incarnation,
-        "batch": stamped.batch,
-        "part": part,
-        "parts": parts,
-    }
-    return tuple((name, str(value).encode()) for name, value in fields.items())
 
 
 def _cuts(rows: StampRows) -> Iterator[tuple[int, int]]:
