@@ -6,11 +6,9 @@ from functools import cached_property
 from typing import NamedTuple
 
 import numpy as np
-import numpy.typing as npt
 
+from totalorder.sequencer.wire.arrays import Ints
 from totalorder.sequencer.wire.stamps import KafkaTopic, Source
-
-Ints = npt.NDArray[np.int64]
 
 
 class Row(NamedTuple):

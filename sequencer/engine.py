@@ -19,7 +19,7 @@ from totalorder.sequencer.order import SliceFalls, pi_order, ranks_by_name
 from totalorder.sequencer.registry import Registry
 from totalorder.sequencer.stamper import Stamper
 from totalorder.sequencer.state import NO_RENEWALS, Cold, EngineConfig, Hot, State
-from totalorder.sequencer.wire.arrays import present
+from totalorder.sequencer.wire.arrays import Ints, present
 from totalorder.sequencer.wire.control import (
     Answer,
     BadRequest,
@@ -36,8 +36,6 @@ from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.signing import Signatures
 from totalorder.sequencer.wire.stamps import KafkaTopic, Source, StampedBatch, StampRows, first_digest
 from totalorder.sequencer.working_copy import WorkingCopy
-
-Ints = npt.NDArray[np.int64]
 
 __all__ = ["Effects", "EngineConfig", "State", "initial_state", "step"]
 

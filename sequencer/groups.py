@@ -13,9 +13,9 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
 import numpy as np
-import numpy.typing as npt
 
-Ints = npt.NDArray[np.int64]
+from totalorder.sequencer.wire.arrays import Ints
+
 Counts = Mapping[int, Mapping[int, int]]
 _NOBODY: frozenset[int] = frozenset()
 

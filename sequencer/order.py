@@ -3,12 +3,10 @@
 from collections.abc import Sequence
 
 import numpy as np
-import numpy.typing as npt
 
-from totalorder.sequencer.wire.arrays import decreases, differences, running_max
+from totalorder.sequencer.wire.arrays import Ints, decreases, differences, running_max
 from totalorder.sequencer.wire.stamps import KafkaTopic
 
-Ints = npt.NDArray[np.int64]
 _NONE = np.iinfo(np.int64).min
 """A value that matches no rank and no partition."""
 

@@ -15,7 +15,6 @@ from itertools import islice, takewhile
 from typing import Self
 
 import numpy as np
-import numpy.typing as npt
 
 from totalorder.errors import Contradiction, EventsLost, StateError
 from totalorder.sequencer.batch import Batch
@@ -23,7 +22,7 @@ from totalorder.sequencer.engine import Effects, initial_state, step
 from totalorder.sequencer.shards import of_shards, split, with_counts
 from totalorder.sequencer.snapshot import Snapshot, SnapshotMark
 from totalorder.sequencer.state import EngineConfig, State
-from totalorder.sequencer.wire.arrays import present
+from totalorder.sequencer.wire.arrays import Ints, present
 from totalorder.sequencer.wire.chain import Chain
 from totalorder.sequencer.wire.control import (
     Answer,
@@ -39,7 +38,6 @@ from totalorder.sequencer.wire.signing import Signatures
 from totalorder.sequencer.wire.stamps import Source, StampedBatch
 from totalorder.sequencer.wire.stamps_codec import StampsAssembler, bytes_of
 
-Ints = npt.NDArray[np.int64]
 _ANOTHER = "The settings differ from the domain's, or a program other than the sequencer writes to its topics"
 _FORMER_KEYS = (
     "Use the control_key_file that the sequencer last ran with, and pass any removed keys with --former-key-file"

@@ -6,12 +6,10 @@ Rejection reasons are written to the grants topic, and a replay must reproduce t
 from collections.abc import Iterable, Mapping
 from typing import TypedDict
 
-import numpy as np
-import numpy.typing as npt
-
 from totalorder.errors import LimitExceeded
 from totalorder.sequencer.stamper import Stamper
 from totalorder.sequencer.state import Subscription
+from totalorder.sequencer.wire.arrays import Ints
 from totalorder.sequencer.wire.control import (
     Answer,
     BadRequest,
@@ -38,7 +36,6 @@ from totalorder.sequencer.wire.signing import Signatures
 from totalorder.sequencer.wire.stamps import KafkaTopic, Source
 from totalorder.sequencer.working_copy import WorkingCopy
 
-Ints = npt.NDArray[np.int64]
 _NEVER = Subscription(generation=0, nonce="", topics=(), lease_ms=0, expires_ms=0, g=0, lapsed=True)
 
 

@@ -4,16 +4,13 @@ from collections.abc import Mapping, Set
 from dataclasses import dataclass
 
 import numpy as np
-import numpy.typing as npt
 
 from totalorder.sequencer.groups import GroupChange
 from totalorder.sequencer.kernel import Groups, Recency, Stamped, gather, stamp_run
 from totalorder.sequencer.state import Hot
-from totalorder.sequencer.wire.arrays import numbered, sorted_order
+from totalorder.sequencer.wire.arrays import Ints, numbered, sorted_order
 from totalorder.sequencer.wire.stamps import StampRows
 from totalorder.sequencer.working_copy import WorkingCopy
-
-Ints = npt.NDArray[np.int64]
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -13,17 +13,16 @@ from itertools import pairwise
 from typing import Any, NamedTuple
 
 import numpy as np
-import numpy.typing as npt
 
 from totalorder.errors import StateError
 from totalorder.sequencer.groups import Counts
 from totalorder.sequencer.packing import pack, readable, unpack
+from totalorder.sequencer.wire.arrays import Ints
 from totalorder.sequencer.wire.limits import MAX_SHARDS, MAX_STAMPS_PARTITIONS, MAX_STATE_UNITS
 from totalorder.sequencer.wire.names import DomainTopics, is_live_nonce, stamps_partition
 from totalorder.sequencer.wire.safe_json import number, text
 from totalorder.sequencer.wire.stamps import KafkaTopic
 
-Ints = npt.NDArray[np.int64]
 VERSION = 3
 NEVER = np.iinfo(np.int64).max
 """The expiry time of a subscription that never expires."""

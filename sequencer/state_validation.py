@@ -7,10 +7,10 @@ from collections.abc import Collection, Sequence
 from dataclasses import fields
 
 import numpy as np
-import numpy.typing as npt
 
 from totalorder.errors import StateError
 from totalorder.sequencer.state import Cold, EngineConfig, Hot, State, Subscription
+from totalorder.sequencer.wire.arrays import Ints
 from totalorder.sequencer.wire.limits import (
     MAX_COUNT,
     MAX_KAFKA_TOPIC_CHARS,
@@ -26,7 +26,6 @@ from totalorder.sequencer.wire.limits import (
 from totalorder.sequencer.wire.names import valid_id, valid_nonce, valid_topic
 from totalorder.sequencer.wire.stamps import DIGEST_BYTES
 
-Ints = npt.NDArray[np.int64]
 _OWN = ("digests", "owed", "rekey", "opening")
 """The hot state fields that differ between shards."""
 _MAX_EXPIRY_MS = MAX_TIME_MS + MAX_LEASE_S * 1000

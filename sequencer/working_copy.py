@@ -5,17 +5,16 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 import numpy as np
-import numpy.typing as npt
 
 from totalorder.errors import LimitExceeded
 from totalorder.sequencer import groups
 from totalorder.sequencer.groups import Counts, GroupChange
 from totalorder.sequencer.state import NO_RENEWALS, Cold, Lost, Renewals, State, Subscription
+from totalorder.sequencer.wire.arrays import Ints
 from totalorder.sequencer.wire.limits import MAX_TOPICS_PER_DOMAIN
 from totalorder.sequencer.wire.names import stamps_partition
 from totalorder.sequencer.wire.stamps import KafkaTopic, Source
 
-Ints = npt.NDArray[np.int64]
 _NOBODY = np.zeros(0, dtype=np.int64)
 RENEWALS_ALWAYS_HOT = 64
 """The number of renewed leases that can stay in the hot state, however small the domain is."""

@@ -20,11 +20,10 @@ from itertools import chain, pairwise
 from typing import Any, NamedTuple
 
 import numpy as np
-import numpy.typing as npt
 import zstandard
 
 from totalorder.errors import Contradiction, EventsLost, LimitExceeded, SettingsError, WireError
-from totalorder.sequencer.wire.arrays import differences, from_planes, to_planes, width_of
+from totalorder.sequencer.wire.arrays import Ints, differences, from_planes, to_planes, width_of
 from totalorder.sequencer.wire.chain import CONFLICT_REMEDY
 from totalorder.sequencer.wire.limits import (
     MAX_CUT_ADVANCES,
@@ -41,7 +40,6 @@ from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.sequencer.wire.stamps_codec import WireRecord, unpacked
 
-Ints = npt.NDArray[np.int64]
 VERSION = 2
 """Version 2 has the time of each slice, and is ordered slice by slice. Version 1 is still read and replayed."""
 KIND = "cuts"

@@ -25,7 +25,7 @@ import numpy.typing as npt
 import zstandard
 from nanoarrow.ipc import StreamWriter
 
-from totalorder.sequencer.wire.arrays import check_within, differences, numbered, sorted_order
+from totalorder.sequencer.wire.arrays import Ints, check_within, differences, numbered, sorted_order
 from totalorder.sequencer.wire.limits import (
     MAX_CODE_VERSION_CHARS,
     MAX_COUNT,
@@ -42,7 +42,6 @@ from totalorder.sequencer.wire.safe_json import affordable
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.sequencer.wire.stamps_codec import WireRecord
 
-Ints = npt.NDArray[np.int64]
 VERSION = 3
 BEFORE_GRANT_VERSION = 4
 """The same format, for events before a grant. Earlier releases skip these records, which their audits would reject."""

@@ -10,7 +10,7 @@ import numpy.typing as npt
 import pyarrow as pa
 
 from totalorder.errors import SettingsError, WireError
-from totalorder.sequencer.wire.arrays import check_within
+from totalorder.sequencer.wire.arrays import Ints, check_within
 from totalorder.sequencer.wire.limits import MAX_RAW_RECEIPTS_BYTES, MAX_RECEIPTS_PER_RECORD
 from totalorder.sequencer.wire.receipts import (
     BEFORE_GRANT_VERSION,
@@ -23,7 +23,6 @@ from totalorder.sequencer.wire.receipts import (
     NO_DIGEST,
     RUNS,
     VERSION,
-    Ints,
     Receipts,
     grouped,
 )

@@ -14,9 +14,8 @@ from typing import NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from totalorder.sequencer.wire.arrays import spans
+from totalorder.sequencer.wire.arrays import Ints, spans
 
-Ints = npt.NDArray[np.int64]
 DIGEST_BYTES = 16
 _AT_ONCE = 1 << 14
 """The number of rows and entries converted to Python values at a time."""

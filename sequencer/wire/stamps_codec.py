@@ -17,11 +17,11 @@ from itertools import accumulate, repeat
 from typing import Any
 
 import numpy as np
-import numpy.typing as npt
 import zstandard
 
 from totalorder.errors import LimitExceeded, UpgradeNeeded, WireError
 from totalorder.sequencer.wire.arrays import (
+    Ints,
     check_within,
     differences,
     from_planes,
@@ -50,7 +50,6 @@ from totalorder.sequencer.wire.limits import (
 from totalorder.sequencer.wire.safe_json import affordable, number, parse_json, text
 from totalorder.sequencer.wire.stamps import DIGEST_BYTES, KafkaTopic, Source, StampedBatch, StampRows
 
-Ints = npt.NDArray[np.int64]
 VERSION = 4
 KIND = "stamps"
 _LEVEL, _LEVEL_OF_SMALL, _SMALL = 3, 6, 1 << 14

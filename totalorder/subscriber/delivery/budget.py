@@ -11,10 +11,10 @@ from collections.abc import Callable, Collection, Iterator
 
 import numpy as np
 
-from totalorder.kafka.block import ROW_BYTES, RecordBlock
+from totalorder.kafka.block import ROW_BYTES, Ints, RecordBlock
 from totalorder.sequencer.wire.loops import kernel
 from totalorder.subscriber.delivery.effects import Effect, PauseEvents, ReadEvents, ResumeEvents
-from totalorder.subscriber.delivery.event_partition import GONE, EventPartition, Ints
+from totalorder.subscriber.delivery.event_partition import GONE, EventPartition
 from totalorder.subscriber.delivery.order import Found, Order, Taken
 from totalorder.subscriber.delivery.rows import Rows
 

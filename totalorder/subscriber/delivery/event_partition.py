@@ -8,13 +8,12 @@ from typing import NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from totalorder.kafka.block import EMPTY, RecordBlock, RecordQueue
+from totalorder.kafka.block import EMPTY, Ints, RecordBlock, RecordQueue
 from totalorder.sequencer.wire.damage import Damage
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.subscriber.delivery.pending import PendingOffsets
 from totalorder.subscriber.delivery.rows import BySource, Rows
 
-Ints = npt.NDArray[np.int64]
 Bools = npt.NDArray[np.bool_]
 Here = Bools | slice
 """Selects rows. A slice selects all or none, and needs no copy."""

@@ -9,7 +9,7 @@ import numpy as np
 import numpy.typing as npt
 
 from totalorder.errors import Contradiction
-from totalorder.kafka.block import RecordBlock
+from totalorder.kafka.block import Ints, RecordBlock
 from totalorder.kafka.transport import NeedsRepair
 from totalorder.sequencer.wire.control import Skipped
 from totalorder.sequencer.wire.damage import Damage, damage_in, repair_command, reported_ranges
@@ -21,7 +21,6 @@ from totalorder.subscriber.delivery.event_partition import (
     Bools,
     EventPartition,
     Here,
-    Ints,
     MissingEvent,
     held_of,
     record_label,

@@ -3,7 +3,8 @@
 import numpy as np
 import numpy.typing as npt
 
-Ints = npt.NDArray[np.int64]
+from totalorder.sequencer.wire.arrays import Ints
+
 _OFFSET, _TOPIC, _G = range(3)
 """The lines of a table of pending events."""
 _MIN_SIZE = 16

@@ -8,9 +8,9 @@ from typing import NamedTuple
 import numpy as np
 import numpy.typing as npt
 
+from totalorder.sequencer.wire.arrays import Ints
 from totalorder.sequencer.wire.loops import kernel
 
-Ints = npt.NDArray[np.int64]
 NEVER = 2**63 - 1
 """Greater than any global sequence number."""
 _FEW = 16

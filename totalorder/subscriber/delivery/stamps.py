@@ -6,8 +6,8 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 
 import numpy as np
-import numpy.typing as npt
 
+from totalorder.sequencer.wire.arrays import Ints
 from totalorder.sequencer.wire.control import Grant
 from totalorder.sequencer.wire.loops import kernel
 from totalorder.sequencer.wire.names import stamps_partition
@@ -23,8 +23,6 @@ from totalorder.subscriber.delivery.topic_set_change import (
     needed_partitions,
 )
 from totalorder.subscriber.delivery.topic_sets import TopicSets
-
-Ints = npt.NDArray[np.int64]
 
 
 class Stamps:

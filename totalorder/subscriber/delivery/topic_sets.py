@@ -10,6 +10,7 @@ import numpy as np
 import numpy.typing as npt
 
 from totalorder.errors import Contradiction, EventsLost
+from totalorder.sequencer.wire.arrays import Ints
 from totalorder.sequencer.wire.control import Link
 from totalorder.sequencer.wire.names import DomainTopics, is_split
 from totalorder.sequencer.wire.position import AcknowledgedProgress
@@ -22,8 +23,6 @@ from totalorder.subscriber.delivery.topic_set_change import (
     needed_partitions,
     switch_of,
 )
-
-Ints = npt.NDArray[np.int64]
 
 
 class Interval(NamedTuple):

@@ -5,14 +5,13 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 import numpy as np
 
 from totalorder.errors import Contradiction
-from totalorder.kafka.block import RecordBlock
+from totalorder.kafka.block import Ints, RecordBlock
 from totalorder.sequencer.wire.stamps import KafkaTopic, Source
 from totalorder.subscriber.delivery.effects import Effect
 from totalorder.subscriber.delivery.event_partition import (
     Bools,
     EventPartition,
     Here,
-    Ints,
     held_of,
     record_label,
     release,

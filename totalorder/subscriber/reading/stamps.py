@@ -5,9 +5,9 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
 import numpy as np
-import numpy.typing as npt
 
 from totalorder.errors import BatchesMissing, Contradiction
+from totalorder.sequencer.wire.arrays import Ints
 from totalorder.sequencer.wire.chain import Chain
 from totalorder.sequencer.wire.loops import kernel
 from totalorder.sequencer.wire.names import is_split
@@ -24,7 +24,6 @@ from totalorder.subscriber.delivery.effects import (
 from totalorder.subscriber.delivery.rows import FIELDS, TOPIC, G, N, Rows, among, are_next, topic_runs
 from totalorder.subscriber.reading.topic_filter import TopicFilter
 
-Ints = npt.NDArray[np.int64]
 UNKNOWN = -1
 """The batch number of a mark in an empty log. The first batch that arrives is accepted as the next one."""
 
