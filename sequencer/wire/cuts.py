@@ -20,11 +20,10 @@ from itertools import chain, pairwise
 from typing import Any, NamedTuple
 
 import numpy as np
-import numpy.typing as npt
 import zstandard
 
 from totalorder.errors import Contradiction, EventsLost, LimitExceeded, SettingsError, WireError
-from totalorder.sequencer.wire.arrays import differences, from_planes, to_planes, width_of
+from totalorder.sequencer.wire.arrays import Ints, differences, from_planes, to_planes, width_of
 from totalorder.sequencer.wire.chain import CONFLICT_REMEDY
 from totalorder.sequencer.wire.limits import (
     MAX_CUT_ADVANCES,
@@ -41,7 +40,6 @@ from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.sequencer.wire.stamps_codec import WireRecord, unpacked
 
-Ints = npt.NDArray[np.int64]
 VERSION = 2
 """Version 2 has the time of each slice, and is ordered slice by slice. Version 1 is still read and replayed."""
 KIND = "cuts"
@@ -369,18 +367,8 @@ def encode_cut(cut: Cut, *, is_key: bool) -> WireRecord:
             f"{len(value)} when compressed",
             remedy="Use fewer event partitions or shorter topic names",
         )
-    return WireRecord(value=value, headers=_headers(cut, is_key=is_key))
-
-
-def _headers(cut: Cut, *, is_key: bool) -> tuple[tuple[str, bytes], ...]:
-    fields: dict[str, str | int] = {
-        "kind": KIND,
-        "version": VERSION if cut.by_slice else 1,
-        "incarnation": cut.incarnation,
-        "cut": cut.cut,
-        "key": int(is_key),
-    }
-    return tuple((name, str(value).encode()) for name, value in fields.items())
+    version = VERSION if cut.by_slice else 1
+    return WireRecord.of(value, kind=KIND, version=version, incarnation=cut.incarnation, cut=cut.cut, key=int(is_key))
 
 
 def _check_limits(cut: Cut) -> None:

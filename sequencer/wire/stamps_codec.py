@@ -12,16 +12,16 @@ import struct
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
-from functools import lru_cache
+from functools import lru_cache, partial
 from itertools import accumulate, repeat
 from typing import Any
 
 import numpy as np
-import numpy.typing as npt
 import zstandard
 
 from totalorder.errors import LimitExceeded, UpgradeNeeded, WireError
 from totalorder.sequencer.wire.arrays import (
+    Ints,
     check_within,
     differences,
     from_planes,
@@ -50,7 +50,6 @@ from totalorder.sequencer.wire.limits import (
 from totalorder.sequencer.wire.safe_json import affordable, number, parse_json, text
 from totalorder.sequencer.wire.stamps import DIGEST_BYTES, KafkaTopic, Source, StampedBatch, StampRows
 
-Ints = npt.NDArray[np.int64]
 VERSION = 4
 KIND = "stamps"
 _LEVEL, _LEVEL_OF_SMALL, _SMALL = 3, 6, 1 << 14
@@ -96,6 +95,11 @@ class WireRecord:
     value: bytes
     headers: tuple[tuple[str, bytes], ...]
 
+    @classmethod
+    def of(cls, value: bytes, /, **headers: str | int) -> "WireRecord":
+        """Returns a record with these headers as text, in the given order."""
+        return cls(value=value, headers=tuple((name, str(each).encode()) for name, each in headers.items()))
+
 
 def encode_stamps(stamped: StampedBatch, max_part_bytes: int = MAX_PART_BYTES) -> tuple[WireRecord, ...]:
     """Encodes one batch of one stamps partition as records, in the order in which they must be sent.
@@ -114,26 +118,13 @@ def encode_stamps(stamped: StampedBatch, max_part_bytes: int = MAX_PART_BYTES) -
         raise LimitExceeded(
             f"Batch is too large: batch {stamped.batch} needs {len(values)} parts", remedy="Lower max_events_per_batch"
         )
-    return tuple(
-        WireRecord(value=value, headers=_headers(stamped, part, len(values))) for part, value in enumerate(values)
-    )
+    record = partial(WireRecord.of, kind=KIND, version=VERSION, incarnation=stamped.incarnation, batch=stamped.batch)
+    return tuple(record(value, part=part, parts=len(values)) for part, value in enumerate(values))
 
 
 def bytes_of(rows: StampRows) -> int:
     """Returns the memory used by the stamps, which MAX_BATCH_BYTES limits."""
     return _ROW_BYTES * len(rows) + _ENTRY_BYTES * len(rows.entry_topic)
-
-
-def _headers(stamped: StampedBatch, part: int, parts: int) -> tuple[tuple[str, bytes], ...]:
-    fields: dict[str, str | int] = {
-        "kind": KIND,
-        "version": VERSION,
-        "incarnation": stamped.incarnation,
-        "batch": stamped.batch,
-        "part": part,
-        "parts": parts,
-    }
-    return tuple((name, str(value).encode()) for name, value in fields.items())
 
 
 def _cuts(rows: StampRows) -> Iterator[tuple[int, int]]:

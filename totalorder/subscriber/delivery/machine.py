@@ -30,6 +30,7 @@ from totalorder.subscriber.delivery.steps.grants import GrantFollower
 from totalorder.subscriber.delivery.steps.intake import StampIntake
 from totalorder.subscriber.delivery.steps.lifecycle import Input, Lifecycle, MachineState
 from totalorder.subscriber.delivery.steps.notices import LossNotices
+from totalorder.subscriber.delivery.steps.step import Components
 from totalorder.subscriber.delivery.steps.switcher import SetSwitcher
 from totalorder.subscriber.delivery.topic_set_change import TopicSetChange, patterns_of
 from totalorder.subscriber.delivery.topic_sets import TopicSets
@@ -80,7 +81,8 @@ class DeliveryMachine:
     ) -> None:
         self._id = id
         self._domain = domain
-        self._delivered_through = delivered_through
+        self.delivered_through = delivered_through
+        """A previous process may have delivered events up to this g."""
         self._create_successor = partial(
             DeliveryMachine,
             id=id,
@@ -107,35 +109,12 @@ class DeliveryMachine:
         )
         self._acked = acked = AckTracker(sets, stamps, events)
 
-        self._grants = GrantFollower(
-            sets, stamps, events, acked, cursor, life, effects, id=id, nonce=nonce, domain=domain, pattern_of=pattern_of
-        )
-        self._intake = StampIntake(sets, stamps, events, cursor, effects, contradicts)
-        self._notices = LossNotices(sets, stamps, cursor)
-        self._deliverer = Deliverer(
-            sets,
-            stamps,
-            events,
-            acked,
-            cursor,
-            effects,
-            contradicts,
-            delivered_through=delivered_through,
-            max_waiting=max_waiting,
-        )
-        self._switcher = SetSwitcher(
-            sets,
-            stamps,
-            events,
-            acked,
-            cursor,
-            self._intake,
-            life,
-            effects,
-            contradicts,
-            id=id,
-            skips_unordered=skips_unordered,
-        )
+        components = Components(sets, stamps, events, acked, cursor, life, effects, contradicts)
+        self._grants = GrantFollower(components, id=id, nonce=nonce, domain=domain, pattern_of=pattern_of)
+        self._intake = StampIntake(components)
+        self._notices = LossNotices(components)
+        self._deliverer = Deliverer(components, delivered_through=delivered_through, max_waiting=max_waiting)
+        self._switcher = SetSwitcher(components, self._intake, id=id, skips_unordered=skips_unordered)
 
         self._answers_g = 0
         self._has_gap = False
@@ -174,7 +153,7 @@ class DeliveryMachine:
         if isinstance(answer, Grant | Ended):
             self._grants.take(answer)
             if self._deliverer.delivered_through == NEVER and self._life.is_granted:
-                self._delivered_through = self._deliverer.delivered_through = max(self._delivered_through, answer.g)
+                self.delivered_through = self._deliverer.delivered_through = max(self.delivered_through, answer.g)
         elif isinstance(answer, Retired):
             self._switcher.retired.append(answer)
             self._events.retire(KafkaTopic(answer.topic, answer.topic_id), answer.g)
@@ -301,7 +280,7 @@ class DeliveryMachine:
         assert self._hole is not None, "only a halted machine has a successor"
         position, passed_over = skip_gap(self._reached(), self.changes, self._notices.pending, beyond)
         later = self._create_successor(
-            position=position, after_gap=beyond.marks, delivered_through=self._delivered_through
+            position=position, after_gap=beyond.marks, delivered_through=self.delivered_through
         )
         if passed_over is not None:
             later._effects.append(self._deliverer.gap_notice(self._hole, passed_over, position.g))
@@ -408,11 +387,6 @@ class DeliveryMachine:
     def stamps_partitions(self) -> int:
         """The number of stamps partitions at the point being read."""
         return self._sets.stamps_partitions
-
-    @property
-    def delivered_through(self) -> int:
-        """A previous process may have delivered events up to this g."""
-        return self._delivered_through
 
     @property
     def acknowledged_sequence(self) -> int:
