@@ -2,7 +2,7 @@
 
 import os
 import re
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from totalorder.edge.core.member import MemberSettings
@@ -18,15 +18,12 @@ class NodeSettings:
     """All that a member needs to start. An empty `member.name` stands for the host name and the port."""
 
     group: str
-    key: str | bytes | os.PathLike[str]
+    key: str | bytes | os.PathLike[str] = field(repr=False)
     directory: Path
     listen: Address
     join: list[Address]
     member: MemberSettings
     faults_file: Path | None
-
-    def __repr__(self) -> str:
-        return f"NodeSettings(group={self.group!r})"  # The default would show the key.
 
 
 def check_name(kind: str, name: object, limit: int) -> str:

@@ -4,6 +4,7 @@ import threading
 import time
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
+from dataclasses import KW_ONLY, dataclass
 from typing import Any
 
 from totalorder.errors import SettingsError
@@ -13,6 +14,7 @@ from totalorder.kafka.transport import Transport
 from totalorder.testing.cluster import Cluster, MemoryClients
 
 
+@dataclass(eq=False, repr=False)
 class Broker:
     """The ServiceClients of a MemoryDomain. `publish` and `create` are the domain's.
 
@@ -22,21 +24,14 @@ class Broker:
         frozen_ms: The domain's time, if it does not follow the clock.
     """
 
-    def __init__(
-        self,
-        servers: str,
-        cluster: Cluster,
-        publish: Callable[..., int],
-        create: Callable[[str, int], None],
-        *,
-        raises_errors: bool,
-    ) -> None:
-        self.servers = servers
-        self.cluster = cluster
-        self.publish = publish
-        self._create = create
-        self._raises_errors = raises_errors
+    servers: str
+    cluster: Cluster
+    publish: Callable[..., int]
+    create: Callable[[str, int], None]
+    _: KW_ONLY
+    raises_errors: bool
 
+    def __post_init__(self) -> None:
         self.bugs: dict[object, BaseException] = {}
         self.first_bug: BaseException | None = None
         self.has_services = False
@@ -72,7 +67,7 @@ class Broker:
             )
         self.has_services = True
         with self.cluster.changed:
-            self._create(names.services, 1)
+            self.create(names.services, 1)
             self.cluster.kafka.create(names.history, 1)
 
     def transport(self, prompt: Collection[str]) -> Transport:  # noqa: ARG002
@@ -103,7 +98,7 @@ class Broker:
         """See ServiceClients."""
         if error is None:
             self.bugs.pop(interrupt, None)
-        elif self._raises_errors:
+        elif self.raises_errors:
             self.first_bug = self.first_bug or error
             self.bugs[interrupt] = error
             interrupt(error)

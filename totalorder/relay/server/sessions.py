@@ -11,6 +11,7 @@ import struct
 import sys
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from dataclasses import KW_ONLY, dataclass, field
 from enum import IntEnum
 
 from totalorder.relay.core.errors import Refusal
@@ -59,6 +60,7 @@ class WireFormat(IntEnum):
         return struct.pack("!BBQ", 0x81, 127, size) + payload
 
 
+@dataclass(eq=False, slots=True)
 class Session:
     """One client's place in a view.
 
@@ -72,39 +74,22 @@ class Session:
         on_end: Called once if the relay ends the session.
     """
 
-    __slots__ = (
-        "caught_up",
-        "cursor",
-        "expires_at",
-        "format",
-        "is_ending",
-        "lead",
-        "on_end",
-        "position",
-        "sent",
-        "transport",
-        "view",
-        "written_at",
-    )
+    view: View
+    cursor: int
+    transport: asyncio.WriteTransport
+    format: WireFormat
+    _: KW_ONLY
+    expires_at: float
+    on_end: Callable[[Refusal], None]
+    lead: Lead | None = None
+    position: str = ""
+    sent: int = field(init=False)
+    written_at: float = 0.0
+    caught_up: bool = False
+    is_ending: bool = False
 
-    def __init__(
-        self,
-        view: View,
-        cursor: int,
-        transport: asyncio.WriteTransport,
-        wire_format: WireFormat,
-        *,
-        expires_at: float,
-        on_end: Callable[[Refusal], None],
-        lead: Lead | None = None,
-        position: str = "",
-    ) -> None:
-        self.view, self.cursor, self.sent = view, cursor, cursor
-        self.transport, self.format = transport, wire_format
-        self.expires_at, self.on_end = expires_at, on_end
-        self.written_at = 0.0
-        self.lead, self.position = lead, position
-        self.caught_up = self.is_ending = False
+    def __post_init__(self) -> None:
+        self.sent = self.cursor
 
     @property
     def writable(self) -> bool:
