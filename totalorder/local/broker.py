@@ -379,19 +379,11 @@ class LocalBroker:
         guard, self._guard, self._pid = self._guard, None, None
         if guard is None:
             return
-        assert guard.stdin is not None
-        assert guard.stdout is not None
-        with contextlib.suppress(BrokenPipeError):  # It has already exited.
-            guard.stdin.write(order)
-            guard.stdin.flush()
         try:
-            guard.wait(_STOP_GRACE_S + 10)
+            guard.communicate(order, timeout=_STOP_GRACE_S + 10)
         except subprocess.TimeoutExpired:
             guard.kill()  # The JVM dies with it.
-            guard.wait()
-        with contextlib.suppress(BrokenPipeError):
-            guard.stdin.close()
-        guard.stdout.close()
+            guard.communicate()
 
     def _discard(self) -> None:
         _release(self._reserved)
