@@ -6,7 +6,7 @@ from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from dataclasses import fields, replace
 from functools import cache, partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any
 
 from totalorder.errors import Error, HandlerFailed, SettingsError
 from totalorder.subscriber.event import Event
@@ -19,6 +19,7 @@ from totalorder.testing.schedules import Schedule, fewest
 
 if TYPE_CHECKING:
     from totalorder.service.service import Service
+    from totalorder.testing.service_replica import ServiceCopies
 
 _MAX_SHOWN, _MAX_CHARS = 10, 200
 _NOT_DETERMINISTIC = (
@@ -42,13 +43,8 @@ class ReplicasDiffer(Error):
     events: list[Event]
 
 
-class _Subject(Protocol):
-    """A handler of `run` or a Service, with its events."""
-
-    @property
-    def events(self) -> Sequence[Event]: ...
-
-    def run(self, indexes: Sequence[int], schedule: Schedule) -> Outcome: ...
+type _Subject = Handling | ServiceCopies
+"""A handler of `run` or a Service, with its events."""
 
 
 def check_handler(
@@ -166,7 +162,7 @@ def _check_hash_seeds(
     """
     if not reference.is_in_file:  # without the test's settings, a new process could reach a real database
         raise ProcessFailed("new processes run only with a store in the SQLite file")
-    run = partial(_run_plainly, service)
+    run = partial(_outcome, service, range(len(service.events)), Schedule())
     outcomes = dict(zip(seeds, call_with_hash_seeds(run, seeds, prepare), strict=True))
     if all(_agree(outcome, reference) for outcome in outcomes.values()):
         return
@@ -182,10 +178,10 @@ def _check_hash_seeds(
     raise ProcessFailed(first if isinstance(first, str) else "new processes agree, but not with this one")
 
 
-def _run_plainly(service: _Subject) -> Outcome | str:
-    """Return the outcome of handling the events one at a time, or the handler's failure."""
+def _outcome(service: _Subject, indexes: Sequence[int], schedule: Schedule) -> Outcome | str:
+    """Return the outcome of handling these events, or the handler's failure."""
     try:
-        return service.run(range(len(service.events)), Schedule())
+        return service.run(indexes, schedule)
     except HandlerFailed as error:
         return error.what
 
@@ -223,11 +219,8 @@ class _Comparison:
             expected = self.reference(tuple(indexes))
         except HandlerFailed:  # an event needs one that was left out
             return False
-        try:
-            found: Outcome | str = self._service.run(indexes, schedule)
-        except HandlerFailed as error:
-            found = error.what
 
+        found = _outcome(self._service, indexes, schedule)
         if _agree(found, expected):
             return False
         self._found = expected, found
