@@ -23,11 +23,6 @@ class Cut:
     keys: tuple[str, ...] = ()
     """The control keys with which the batch ran, set when it completes. No log stores them."""
 
-    def ends_elsewhere(self, other: "Cut") -> bool:
-        """Whether the two end at different offsets of a partition that both have."""
-        ends = self.ends[-1]
-        return any(ends.get(at, end) != end for at, end in other.ends[-1].items())
-
     def public(self, kafka: SimKafka, domain: str, incarnation: int) -> PublicCut:
         """Return the published form: the partitions that advance, and all partitions that exist."""
         last = self.ends[-1]

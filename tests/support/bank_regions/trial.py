@@ -18,7 +18,7 @@ import totalorder as to
 from bank_regions.clients import Clients
 from bank_regions.replay import Replay
 from totalorder.demo.sequencer import create_topics
-from totalorder.demo.sites.deployment import deployed
+from totalorder.demo.sites.deployment import TIMEOUT_S, deployed
 from totalorder.demo.sites.regions import JOB_FLAGS, ORDERED, Regions, export_id
 from totalorder.kafka.kafka_python import clients as kafka
 
@@ -35,6 +35,29 @@ _SITE_TIMEOUT_S = 8
 _SITE_TIMEOUT = f"--timeout={_SITE_TIMEOUT_S}"
 
 
+class _Regions(Regions):
+    """Adds the faults and procedures that the demo does not show."""
+
+    def cut(self, readers, sites):
+        """Makes the sites unreachable from the regions in `readers`. The other direction stays as it is."""
+        for reader in readers:
+            for site in sites:
+                self.links[reader][site].cut()
+
+    def heal(self):
+        """Restores all links."""
+        for links in self.links.values():
+            for link in links.values():
+                link.heal()
+
+    def stop_exports(self, region):
+        """Stops a region's export gracefully."""
+        stopping, self.exports[region] = self.exports[region], []
+        for process in stopping:
+            process.terminate()
+        self._processes.dismiss(stopping, timeout_s=TIMEOUT_S)
+
+
 class Trial:
     """The folder `logs` gets the databases and the logs of all processes."""
 
@@ -47,7 +70,7 @@ class Trial:
         self._processes = self._deployment.processes
         stack.callback(self._copy_logs)
 
-        self.regions = Regions(self._deployment, TOPICS)
+        self.regions = _Regions(self._deployment, TOPICS)
         self.regions.members = [sites[0]]
         for site in sites:
             create_topics(self.regions.servers(site), {"bank.parked": 1}, {"cleanup.policy": "compact"})

@@ -64,6 +64,12 @@ def identity_of(incarnation: int) -> str:
     return "simulated" if incarnation == 1 else f"recovered-{incarnation}"
 
 
+def _ends_elsewhere(cut: Cut, other: Cut) -> bool:
+    """Whether the two end at different offsets of a partition that both have."""
+    ends = cut.ends[-1]
+    return any(ends.get(at, end) != end for at, end in other.ends[-1].items())
+
+
 @dataclass
 class SimSequencer(SimJob):
     """The simulated job. `look` appends an offset sample to the slice log, and `run` processes a batch.
@@ -234,7 +240,7 @@ class SimSequencer(SimJob):
         while self._late_cuts and self.rng.random() < 0.5:
             late, record = self._late_cuts.pop(0)
             # If both versions have the same end offsets, nothing shows which one the next cut continues.
-            if late.number < cut.number or late.ends_elsewhere(cut):
+            if late.number < cut.number or _ends_elsewhere(late, cut):
                 self._send_cut(record)
 
     def _losses(self) -> dict[Partition, tuple[int, int]]:

@@ -1,6 +1,6 @@
 """Runs regions as docs/guides/sites.md describes them. Each exports the order of all sites to a topic of its own."""
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from itertools import count
 from typing import NamedTuple
 
@@ -70,18 +70,6 @@ class Regions:
         """Writes a region's federation file, and returns its path."""
         return self._deployment.write_file(self.members, self.links[region])
 
-    def cut(self, readers: Iterable[str], sites: Sequence[str]) -> None:
-        """Makes the sites unreachable from the regions in `readers`. The other direction stays as it is."""
-        for reader in readers:
-            for site in sites:
-                self.links[reader][site].cut()
-
-    def heal(self) -> None:
-        """Restores all links."""
-        for links in self.links.values():
-            for link in links.values():
-                link.heal()
-
     def export_words(self, region: str) -> list[str]:
         """Returns the command of a region's export, without `--standby`."""
         source = [*self._topics, f"--federation={self.file(region)}", f"--home={region}"]
@@ -103,13 +91,6 @@ class Regions:
 
         self._processes.until(lambda: bool(active()), what=f"Starting the export of {region}", timeout_s=TIMEOUT_S)
         return active()[0]
-
-    def stop_exports(self, region: str) -> None:
-        """Stops a region's export gracefully."""
-        stopping, self.exports[region] = self.exports[region], []
-        for process in stopping:
-            process.terminate()
-        self._processes.dismiss(stopping, timeout_s=TIMEOUT_S)
 
     def kill_export(self, region: str, process: Process) -> None:
         """Kills one process of a region's export."""
