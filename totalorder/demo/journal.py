@@ -1,5 +1,6 @@
 """A file of fixed-size rows in which a demo process records what it published or delivered, in order."""
 
+import io
 import struct
 from pathlib import Path
 
@@ -21,23 +22,15 @@ def event_number(partition: int, offset: int) -> int:
     return partition << _OFFSET_BITS | offset
 
 
-class Journal:
-    """Appends rows to a file. They are buffered until `flush` or `close`."""
+class Journal(io.BufferedWriter):
+    """Appends rows to a file. They survive a kill of this process only after `flush` or `close`."""
 
     def __init__(self, path: Path) -> None:
-        self._file = path.open("ab", buffering=1 << 16)
-
-    def close(self) -> None:
-        """Flushes and closes the file."""
-        self._file.close()
+        super().__init__(io.FileIO(path, "a"), 1 << 16)
 
     def add(self, *, event: int, topic: int, g: int, at_ms: int, again: bool = False) -> None:
         """Appends one row."""
-        self._file.write(_PACK.pack(event, topic, g, at_ms, again))
-
-    def flush(self) -> None:
-        """Writes the buffer to the operating system, so that the rows survive if this process is killed."""
-        self._file.flush()
+        self.write(_PACK.pack(event, topic, g, at_ms, again))
 
 
 def read_journal(path: Path) -> npt.NDArray[np.void]:

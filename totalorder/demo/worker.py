@@ -122,7 +122,7 @@ def board(demo: Link, *, live: bool = False) -> None:
     spec = demo.spec
     fetching = {"fetch.min.bytes": str(_FETCH_MIN_BYTES), "fetch.max.wait.ms": str(_FETCH_MAX_WAIT_MS)}
     with (
-        closing(Journal(Path(spec["journal"]))) as journal,
+        Journal(Path(spec["journal"])) as journal,
         Subscriber(
             spec["airports"],
             id=spec["id"],
@@ -169,7 +169,7 @@ def plain(demo: Link) -> None:
     )
     airports = set(spec["airports"])
     consumer.assign([TopicPartition(*source) for source in partitions() if source[0] in spec["kafka_topics"]])
-    with closing(Journal(Path(spec["journal"]))) as journal:
+    with Journal(Path(spec["journal"])) as journal:
         delivery = _Delivery(demo, journal)
         demo.report(ready=True)
         while not demo.order().get("stop"):

@@ -33,7 +33,8 @@ class Cluster:
     def start(self, names: Iterable[str], *, uplink: Mapping[str, Any] | None = None) -> None:
         """Starts or restarts members, and waits until they listen. `uplink` has the arguments of an `Uplink`."""
         for name in names:
-            folder, seeds = self._processes.folder, [self._addresses[other] for other in self._listening()]
+            folder = self._processes.folder
+            seeds = [self._addresses[other] for other in self.members if other in self._addresses]
             self._histories.setdefault(name, HistoryReader(folder / f"{name}.history"))
             group = {"member": name, "dir": str(folder / name), "listen": "127.0.0.1:0", "join": seeds[:3]}
             self.members[name] = self._processes.start(
@@ -91,9 +92,6 @@ class Cluster:
     def until(self, done: Callable[[], bool], what: str, timeout_s: float = TIMEOUT_S) -> None:
         """Waits for a condition. Raises `Error` after the timeout, or if a member has crashed."""
         self._processes.until(done, what=what, timeout_s=timeout_s)
-
-    def _listening(self) -> list[str]:
-        return [name for name in self.members if name in self._addresses]
 
     def _until_listening(self) -> None:
         self.until(lambda: all("address" in process.status for process in self.members.values()), "Starting members")

@@ -3,7 +3,7 @@
 import json
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 
 class Entry(NamedTuple):
@@ -38,13 +38,9 @@ class HistoryWriter:
     def __init__(self, path: Path) -> None:
         self._file = path.open("ab", buffering=0)
 
-    def published(self, entry: Entry) -> None:
-        """Records a publication."""
-        self._file.write(json.dumps(["published", *entry]).encode() + b"\n")
-
-    def delivered(self, entry: Entry) -> None:
-        """Records a delivery."""
-        self._file.write(json.dumps(["delivered", *entry]).encode() + b"\n")
+    def add(self, kind: Literal["published", "delivered"], entry: Entry) -> None:
+        """Records a publication or a delivery."""
+        self._file.write(json.dumps([kind, *entry]).encode() + b"\n")
 
 
 class HistoryReader:

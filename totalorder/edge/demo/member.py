@@ -29,21 +29,11 @@ def report(**status: object) -> None:
     sys.stdout.flush()
 
 
-def value_of(label: str, size: int) -> bytes:
-    """Returns the value of an event: its label, padded to a size."""
-    return label.encode().ljust(size)
-
-
-def label_of(value: bytes) -> str:
-    """Returns the label in the value of an event."""
-    return value.decode().rstrip()
-
-
 async def _deliver(group: EdgeGroup, history: HistoryWriter) -> None:
     async for event in group:
         if isinstance(event, EdgeEvent):  # The check finds the events of a `Missed` by their absence.
-            label, place = label_of(event.value), str(event.place)
-            history.delivered(Entry(label, place, time.monotonic(), event.late, event.redelivered))
+            label = event.value.decode().rstrip()
+            history.add("delivered", Entry(label, str(event.place), time.monotonic(), event.late, event.redelivered))
         await group.ack(event)
 
 
@@ -63,8 +53,8 @@ async def _main() -> None:
         async for command in lines:
             if "publish" in command:
                 began = time.monotonic()
-                place = await group.publish("demo", value_of(command["publish"], command["size"]))
-                history.published(Entry(command["publish"], str(place), began))
+                place = await group.publish("demo", command["publish"].encode().ljust(command["size"]))
+                history.add("published", Entry(command["publish"], str(place), began))
             else:
                 group.set_faults(Faults(**command["faults"]))
         for task in running:

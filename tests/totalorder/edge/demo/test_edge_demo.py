@@ -48,7 +48,7 @@ def test_a_duplicate_in_kafka_fails_the_verdict():
 
 def test_a_half_written_line_is_read_when_it_is_complete(tmp_path):
     path = tmp_path / "history"
-    HistoryWriter(path).delivered(A1)
+    HistoryWriter(path).add("delivered", A1)
     line = path.read_bytes()
     path.write_bytes(line[:9])
     reader = HistoryReader(path)
