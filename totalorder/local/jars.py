@@ -42,6 +42,10 @@ _ATTEMPTS = 3
 _SILENCE_LIMIT_S = 180
 _TAIL_LINES = 12
 _ARRIVED = re.compile(r"\[SUCCESSFUL \] ([^#\s]+)#([^;\s]+);")
+_NETWORK_REMEDY = (
+    "The first run needs access to the public Maven repository, or to a mirror configured in the Ivy settings file "
+    "that TOTALORDER_IVY_SETTINGS names. Completed downloads are kept, so run the same command again."
+)
 
 LineSink = Callable[[str], None]
 
@@ -276,7 +280,7 @@ def _fetch(jar_set: str, jars: Sequence[Jar], folder: Path) -> None:
         for jar in jars:
             fetched = aside / jar.file_name
             if not fetched.is_file():
-                raise EnvironmentProblem(f"Ivy did not fetch {jar.file_name}", remedy=_network_remedy())
+                raise EnvironmentProblem(f"Ivy did not fetch {jar.file_name}", remedy=_NETWORK_REMEDY)
             check_file(fetched, jar)
             fetched.replace(folder / jar.file_name)
         shutil.rmtree(home, ignore_errors=True)
@@ -311,14 +315,7 @@ def run_ivy(
         if code == 0:
             return
     raise EnvironmentProblem(
-        "Ivy could not fetch the jars; the end of its output:\n" + "\n".join(tail), remedy=_network_remedy()
-    )
-
-
-def _network_remedy() -> str:
-    return (
-        "The first run needs access to the public Maven repository, or to a mirror configured in the Ivy settings file "
-        "that TOTALORDER_IVY_SETTINGS names. Completed downloads are kept, so run the same command again."
+        "Ivy could not fetch the jars; the end of its output:\n" + "\n".join(tail), remedy=_NETWORK_REMEDY
     )
 
 

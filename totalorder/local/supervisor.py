@@ -44,10 +44,8 @@ def main() -> None:
 
 def _held(lock: Path) -> bool:
     try:
-        with open(lock) as file:
+        with contextlib.suppress(FileNotFoundError), open(lock) as file:
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except FileNotFoundError:
-        return False
     except BlockingIOError:
         return True
     return False
@@ -56,9 +54,7 @@ def _held(lock: Path) -> bool:
 def _alive(group: int) -> bool:
     try:
         os.killpg(group, 0)
-    except ProcessLookupError:
-        return False
-    except PermissionError:  # macOS raises this for a group that has only zombies left.
+    except ProcessLookupError, PermissionError:  # macOS raises the second for a group that has only zombies left.
         return False
     return True
 

@@ -20,11 +20,8 @@ _SHIFT_S = ContextVar("shift_s", default=0.0)
 def shifted(clock: Clock | None, timestamp_ms: int) -> Iterator[None]:
     """Within `shiftable`, move the clock of this thread or task, for an event with this timestamp."""
     shifts_s = {None: 0.0, "event": timestamp_ms / 1000 - time.time(), "later": _LATER_S}
-    token = _SHIFT_S.set(shifts_s[clock])
-    try:
+    with _SHIFT_S.set(shifts_s[clock]):
         yield
-    finally:
-        _SHIFT_S.reset(token)
 
 
 @contextmanager

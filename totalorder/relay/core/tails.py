@@ -43,11 +43,9 @@ class Tail:
         entries = span.entries[bisect_right(span.entries, self.through, key=SORT_KEY) :]
         size = sum(map(size_of, entries))
         self._entries += entries
-        self.through, self._size, self.unconfirmed_bytes = (
-            span.through,
-            self._size + size,
-            self.unconfirmed_bytes + size,
-        )
+        self.through = span.through
+        self._size += size
+        self.unconfirmed_bytes += size
 
     def confirm(self, stamped: Sequence[Entry], through: int) -> bool:
         """Compare with the ring's entries from `checked` to `through`, and return False if they differ.
