@@ -189,7 +189,7 @@ def _describe(status: dict[str, Any]) -> list[tuple[str, str]]:
 
 
 def demo(
-    kafka: Annotated[
+    with_kafka: Annotated[
         bool, option("--kafka/--no-kafka", "Start a local Kafka broker and uplink to it. This needs Java.")
     ] = True,
 ) -> None:
@@ -197,4 +197,4 @@ def demo(
     require("edge")
     from totalorder.edge.demo.run import run_demo
 
-    run_demo(kafka=kafka)
+    run_demo(kafka=with_kafka)

@@ -29,7 +29,7 @@ def home(tmp_path, monkeypatch):
 
 
 def commands(command, name="totalorder"):
-    yield name, {word for parameter in command.params for word in parameter.opts}
+    yield name, {word for parameter in command.params if not parameter.secondary_opts for word in parameter.opts}
     for word, inner in getattr(command, "commands", {}).items():
         yield from commands(inner, f"{name} {word}")
 
@@ -38,6 +38,14 @@ def test_every_command_with_kafka_settings_takes_a_file():
     found = {name: options for name, options in commands(typer.main.get_command(APP)) if "--kafka" in options}
     assert {"totalorder subscribe", "totalorder topics", "totalorder sequence"} <= found.keys()
     assert [name for name, options in found.items() if "--kafka-config" not in options] == []
+
+
+def test_the_edge_demos_switch_is_not_taken_for_kafka_settings(monkeypatch):
+    given = []
+    monkeypatch.setattr("totalorder.edge.demo.run.run_demo", lambda *, kafka: given.append(kafka))
+    monkeypatch.setenv("TOTALORDER_KAFKA", json.dumps({"client.id": "env"}))
+    APP(["edge", "demo", "--no-kafka"], standalone_mode=False)
+    assert given == [False]
 
 
 def of_client(*words):
