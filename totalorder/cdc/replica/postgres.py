@@ -86,7 +86,7 @@ class PostgresTarget(Target):
     def _select(self, query: str, rows: Rows) -> Sequence[Row[Any]]:
         return self.connection.exec_driver_sql(query, (_encode(rows),)).all()
 
-    def _address(self, table: Table, alias: str) -> str:
+    def _address(self, table: Table, alias: str) -> str:  # noqa: ARG002
         return f"{alias}.tableoid, {alias}.ctid::text"
 
     def versions(self, tables: Sequence[Table]) -> list[str]:
