@@ -67,6 +67,10 @@ def test_reshard_shows_no_default_for_a_required_flag(helps, flag):
     assert (notes("reshard"), notes("recover")) == (["required"], ["default"])
 
 
+def test_help_is_the_same_when_it_is_shown_again(contexts, helps):
+    assert {words: context.get_help() for words, context in contexts.items()} == helps
+
+
 def test_no_option_shows_two_defaults(helps):
     for words, text in helps.items():
         for row in re.findall(r"^  -.*(?:\n   .*)*", text, re.M):

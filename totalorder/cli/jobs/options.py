@@ -141,12 +141,12 @@ def command_of(models: Iterable[str] = _SEQUENCER_MODELS, *, required: tuple[str
             for parameter in self.params:
                 if not isinstance(parameter, TyperOption) or parameter.name not in defaults:
                     continue
-                if parameter.name in FLAG_OF:
-                    parameter.help = f"{parameter.help}  [setting: {parameter.name}]"
+                notes = f"  [setting: {parameter.name}]" if parameter.name in FLAG_OF else ""
                 if parameter.name in required:
-                    parameter.help = f"{parameter.help}  [required]"
+                    notes += "  [required]"
                 elif _is_shown(default := defaults[parameter.name]):
-                    parameter.help = f"{parameter.help}  [default: {default}]"
+                    notes += f"  [default: {default}]"
+                parameter.help = (parameter.help or "").removesuffix(notes) + notes  # it may have been shown before
             super().format_help(ctx, formatter)
 
         def invoke(self, ctx: Any) -> Any:
