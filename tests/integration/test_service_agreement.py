@@ -32,6 +32,7 @@ class Shop(ExitStack):
         super().__init__()
         self.events, self.refunds = job.event_topics[:2]
         self.where = {"domain": job.domain, "bootstrap_servers": job.servers}
+        self.job = job
         self._producer = producer
         self._capsys = capsys
         self._workers = {}
@@ -427,6 +428,30 @@ def test_a_manual_update_stops_its_replica_and_a_backup_repairs_it(shop):
     shop.stop(ap)
     shop.copy("us", "ap")
     assert shop.submit(shop.start("eu2", database=shop.urls["ap"], initial="stored:ledger.us"), pay(1)) == 8
+
+
+def test_replicas_serve_restart_and_stop_a_difference_while_the_job_is_down(shop):
+    eu, us, ap = (shop.start(replica) for replica in ("eu", "us", "ap"))
+    assert shop.submit(eu, pay(5)) == 5
+    shop.await_balances("us ap", ann=5)
+
+    shop.job.stamping.clear()
+    assert shop.submit(us, pay(1)) == 6
+    shop.stop(us)
+    us = shop.start("us")
+    assert shop.submit(us, pay(1)) == 7
+
+    shop.await_balances("eu", ann=7)
+    sql(shop.urls["eu"], "UPDATE accounts SET balance = 1000")
+    assert shop.submit(ap, pay(1)) == 8
+    wait_until(lambda: refuses(eu), "eu stops", bound_s=BOUND_S)
+    assert shop.submit(us, pay(1)) == 9
+    assert shop.job.has_unstamped
+
+    shop.job.stamping.set()
+    wait_until(lambda: not shop.job.has_unstamped, "the job catches up", bound_s=BOUND_S)
+    assert shop.submit(ap, pay(1)) == 10
+    shop.await_balances("us ap", ann=10)
 
 
 def test_an_operator_reverses_a_tie(shop, caplog):

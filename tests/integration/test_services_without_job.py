@@ -1,4 +1,4 @@
-"""The short form of `make outage`. In CI, test_guarantees.py, test_live.py and the demo run without the job."""
+"""The short form of `make outage`. In CI, test_service_agreement.py, test_live.py and others run without the job."""
 
 import outage
 import pytest
