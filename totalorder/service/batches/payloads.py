@@ -82,7 +82,8 @@ class Payloads:
         for first in range(0, len(self.topics), _PART):
             values: Any = self.values[first : first + _PART]
             try:
-                part = from_json(b"[%b]" % b",".join(values), cache_strings="keys")
+                # The parsers share this cache. A loaded key is then the payload's own object, and is found sooner.
+                part = from_json(b"[%b]" % b",".join(values), cache_strings="all")
             except TypeError, ValueError:
                 part = self._parse_part(first)
             yield first, part
