@@ -18,6 +18,7 @@ MODULES = (
     "totalorder.sequencer.wire.loops.kernel",
     "totalorder.service.handling.digests",
     "totalorder.service.handling.open_rows",
+    "totalorder.service.rows.converters",
     "totalorder.subscriber.live.ordering.run_kernel",
     "totalorder.subscriber.live.ordering.slice_kernel",
 )

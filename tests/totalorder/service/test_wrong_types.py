@@ -22,9 +22,9 @@ from totalorder.service.rows.tables import Table
     ],
 )
 def test_a_value_of_another_type_is_a_bug(kind, value, name):
-    table = Table(model_with(value=sa.Column(kind)))
+    converter = Table(model_with(value=sa.Column(kind))).converter
     row = {"id": 1, "value": value}
-    for convert in (table.stored, lambda row: table.changed({"id": 1, "value": None}, row)):
+    for convert in (converter.stored, lambda row: converter.changed({"id": 1, "value": None}, row)):
         with pytest.raises(WrongType) as raised:
             convert(row)
 
@@ -51,7 +51,7 @@ def test_a_value_of_another_type_is_a_bug(kind, value, name):
 )
 def test_a_value_that_does_not_fit_is_rejected(kind, value):
     with pytest.raises(EventRejected, match="cannot hold"):
-        Table(model_with(value=sa.Column(kind, nullable=False))).stored({"id": 1, "value": value})
+        Table(model_with(value=sa.Column(kind, nullable=False))).converter.stored({"id": 1, "value": value})
 
 
 def test_a_key_of_another_type_is_a_bug_and_an_impossible_one_has_no_row():

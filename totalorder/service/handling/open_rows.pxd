@@ -4,21 +4,41 @@ cimport cython
 
 cdef object _UNKNOWN, _new
 
+@cython.final
+cdef class OpenTable:
+    cdef readonly object rows, table, row_class, key_name, key_type, stored, changed
+    cdef readonly dict open, known, updates
+    cdef readonly bint shows, completes
+
+@cython.final
+@cython.freelist(16)
+cdef class OpenRow:
+    cdef public OpenTable owner
+    cdef public object key, row
+    cdef public dict stored
+
 cdef class OpenRows:
     cdef readonly object _run, _workspace
-    cdef readonly dict _by_class, _open, _written
+    cdef readonly dict _tables, _written
     cdef readonly set _replaced
-    cdef readonly list _effects
+    cdef readonly list _open, _effects
 
-    @cython.locals(opened=list)
+    @cython.locals(own=OpenTable, opened=OpenRow, values=dict)
     cpdef get(self, model, key)
 
-    @cython.locals(opened=list, values=dict)
+    @cython.locals(own=OpenTable, opened=OpenRow, values=dict)
     cpdef add(self, row)
 
-    @cython.locals(changes=list)
+    @cython.locals(own=OpenTable)
+    cpdef OpenTable _table_of(self, model)
+
+    @cython.locals(opened=OpenRow)
+    cpdef _open_row(self, OpenTable own, key, row, dict stored)
+
+    @cython.locals(changes=list, own=OpenTable, opened=OpenRow, before=dict, after=dict)
     cpdef list _changes(self)
 
     cpdef list _finish(self)
 
+    @cython.locals(opened=OpenRow, values=dict)
     cpdef _end(self, list changes)

@@ -1,6 +1,6 @@
 """`OpenRows`: the part of a State that every event uses. It is compiled."""
 
-from typing import Any, NoReturn, TypeVar
+from typing import Any, TypeVar
 
 from totalorder.errors import Error, EventRejected
 from totalorder.service.bookkeeping.timers import TimerId
@@ -17,17 +17,54 @@ Effect = bytes | tuple[TimerId, int | None]
 """An encoded output, or a timer's id and its time, which is None if the timer is cancelled."""
 
 
+class OpenTable:
+    """A table's open rows. It repeats what each event needs of `rows`, which compiled code then need not look up."""
+
+    __slots__ = (
+        *("changed", "completes", "key_name", "key_type", "known", "open"),
+        *("row_class", "rows", "shows", "stored", "table", "updates"),
+    )
+
+    def __init__(self, rows: Rows) -> None:
+        self.open: dict[Any, OpenRow] = {}
+        self.rows = rows
+        self.known = rows.known
+        self.table = table = rows.table
+        self.row_class = table.row_class
+        self.key_name = table.key_name
+        self.key_type = table.key_type
+
+        self.stored = table.converter.stored
+        self.changed = table.converter.changed
+        self.shows = bool(table.shows)
+        self.completes = bool(table.numbered or table.defaults)
+        self.updates = table.updates
+
+
+class OpenRow:
+    """A key that the handler has a plain row of. `_open_row` creates it."""
+
+    __slots__ = ("key", "owner", "row", "stored")
+
+    owner: OpenTable
+    key: Any
+    row: Any
+    """None after `delete`."""
+    stored: Stored | None
+    """The workspace's version."""
+
+
 class OpenRows:
     """The plain rows that one event's handler has got or added, and what it has changed in them."""
 
-    __slots__ = ("_by_class", "_effects", "_open", "_replaced", "_run", "_workspace", "_written")
+    __slots__ = ("_effects", "_open", "_replaced", "_run", "_tables", "_workspace", "_written")
 
     def __init__(self, run: Run) -> None:
         self._run = run
         self._workspace = run.workspace
-        self._by_class = run.workspace.by_class
-        self._open: dict[tuple[Rows, Any], list[Any]] = {}
-        """For each key that the handler has a plain row of: that row, or None after `delete`, and the stored one."""
+        self._tables: dict[type, OpenTable] = {}
+        """By the model, and by the class of its plain rows."""
+        self._open: list[OpenRow] = []
         self._written: dict[tuple[Rows, Any], Change] = {}
         """The changes that a query has had to see, each from the row before the event."""
         self._replaced: set[tuple[Table, Any]] = set()
@@ -44,21 +81,21 @@ class OpenRows:
         Raises:
             Error: The key has the wrong type.
         """
-        rows = self._by_class.get(model) or self._leave(model)
-        table = rows.table
-        if type(key) is not table.key_type and (key := table.key_from(key)) is None:
+        own = self._table_of(model)
+        if type(key) is not own.key_type and (key := own.table.key_from(key)) is None:
             return None
-        if (opened := self._open.get((rows, key))) is not None:
-            return opened[0]  # type: ignore[no-any-return]
+        if (opened := own.open.get(key)) is not None:
+            return opened.row  # type: ignore[no-any-return]
 
-        if (stored := rows.known.get(key, _UNKNOWN)) is _UNKNOWN:
-            stored = self._run.stored(table, key)
+        if (stored := own.known.get(key, _UNKNOWN)) is _UNKNOWN:
+            stored = self._run.stored(own.table, key)
         if stored is None:
             return None
 
-        row: Row = _new(table.row_class)
-        row.__dict__ = table.shown(stored) if table.shows else stored.copy()
-        self._open[rows, key] = [row, stored]
+        row: Row = _new(own.row_class)
+        values = stored
+        row.__dict__ = own.table.shown(values) if own.shows else values.copy()
+        self._open_row(own, key, row, values)
         return row
 
     def add(self, row: Row) -> Row:
@@ -67,40 +104,55 @@ class OpenRows:
         Raises:
             EventRejected: A row with its primary key exists, or the key is invalid.
         """
-        rows = self._by_class.get(type(row)) or self._leave(type(row))
-        table = rows.table
-        if type(row) is not table.row_class:
-            self._make_plain(table, row)
+        own = self._table_of(type(row))
+        if type(row) is not own.row_class:
+            self._make_plain(own.table, row)
 
         values = row.__dict__
-        if table.numbered or table.defaults:
-            self._complete(table, values)
-        if type(key := values.get(table.key_name)) is not table.key_type:
-            key = table.new_key(row)
+        if own.completes:
+            self._complete(own.table, values)
+        if type(key := values.get(own.key_name)) is not own.key_type:
+            key = own.table.new_key(row)
 
-        if (opened := self._open.get((rows, key))) is not None:
-            if opened[0] is None:
-                self._replaced.add((table, key))
-            if opened[0] is None or opened[0] is row:
-                opened[0] = row
+        if (opened := own.open.get(key)) is not None:
+            if opened.row is None:
+                self._replaced.add((own.table, key))
+            if opened.row is None or opened.row is row:
+                opened.row = row
                 return row
-        elif (stored := rows.known.get(key, _UNKNOWN)) is None or (stored is _UNKNOWN and self._is_free(rows, key)):
-            self._open[rows, key] = [row, None]
+        elif (stored := own.known.get(key, _UNKNOWN)) is None or (stored is _UNKNOWN and self._is_free(own.rows, key)):
+            self._open_row(own, key, row, None)
             return row
-        raise duplicate(table)
+        raise duplicate(own.table)
 
     def delete(self, row: object) -> None:
         """Delete a row that `get`, `add` or `query` has returned."""
-        rows = self._by_class.get(type(row)) or self._leave(type(row))
-        if self._run.models.of(rows.table.model).deletes_related and not self._run.is_old():
-            self._run.need_session(f"it deletes a row of {rows.table.name}, which has relationships")
-        opened = self._open.get((rows, rows.table.new_key(row)))
-        if opened is None or (opened[0] is not row and opened[0] is not None):
+        own = self._table_of(type(row))
+        if self._run.models.of(own.table.model).deletes_related and not self._run.is_old():
+            self._run.need_session(f"it deletes a row of {own.table.name}, which has relationships")
+        opened = own.open.get(own.table.new_key(row))
+        if opened is None or (opened.row is not row and opened.row is not None):
             raise not_of_this_event()
-        opened[0] = None
+        opened.row = None
 
-    def _leave(self, model: Any) -> NoReturn:
-        self._run.need_session(f"{getattr(model, '__name__', '')} {self._run.models.of(model).why_not_plain}")
+    def _table_of(self, model: Any) -> OpenTable:
+        """Return the table of a model with plain rows. For any other, the handler runs again on a Session."""
+        if (own := self._tables.get(model)) is not None:
+            return own
+        if (rows := self._workspace.by_class.get(model)) is None:
+            self._run.need_session(f"{getattr(model, '__name__', '')} {self._run.models.of(model).why_not_plain}")
+
+        own = self._tables[rows.table.model] = self._tables[rows.table.row_class] = OpenTable(rows)
+        return own
+
+    def _open_row(self, own: OpenTable, key: Any, row: Any, stored: Stored | None) -> None:
+        opened = OpenRow.__new__(OpenRow)  # compiled, this is no call
+        opened.owner = own
+        opened.key = key
+        opened.row = row
+        opened.stored = stored
+        own.open[key] = opened
+        self._open.append(opened)
 
     def _make_plain(self, table: Table, row: Any) -> None:
         values = row.__dict__
@@ -139,20 +191,22 @@ class OpenRows:
     def _changes(self) -> list[Change]:
         """Return what the handler has changed since the workspace's versions. Raises EventRejected."""
         changes: list[Change] = []
-        for (rows, key), (row, before) in self._open.items():
-            table = rows.table
-            if row is None:
+        for opened in self._open:
+            own = opened.owner
+            key = opened.key
+            before = opened.stored
+            if opened.row is None:
                 after = None
             elif before is not None:
-                after = table.changed(before, row.__dict__)
-                if table.updates and after is not before and (table, key) not in self._replaced:
-                    due = [name for name in table.updates if after[name] == before[name]]
-                    after |= {name: table.stores[name](table.updates[name](self)) for name in due}
-            elif (after := table.stored(row.__dict__)).get(table.key_name) != key and table.key_of(after) != key:
-                table.refuse_key()
+                after = own.changed(before, opened.row.__dict__)
+                if own.updates and after is not before and (own.table, key) not in self._replaced:
+                    due = [name for name in own.updates if after[name] == before[name]]
+                    after |= {name: own.table.stores[name](own.updates[name](self)) for name in due}
+            elif (after := own.stored(opened.row.__dict__)).get(own.key_name) != key and own.table.key_of(after) != key:
+                own.table.refuse_key()
 
             if after is not before:
-                changes.append((rows, key, before, after))
+                changes.append((own.rows, key, before, after))
         return changes
 
     def _finish(self) -> list[Change]:
@@ -176,9 +230,11 @@ class OpenRows:
         """Keep the event's changes, or drop them all if there are none to keep. Then the next event may start."""
         self._workspace.end_event(changes)
         self._written.clear()
-        for row, _ in self._open.values():
-            if row is not None:
-                row.__dict__.clear()
+        for opened in self._open:
+            del opened.owner.open[opened.key]
+            if opened.row is not None:
+                values = opened.row.__dict__
+                values.clear()
         self._open.clear()
         self._replaced.clear()
         self._effects.clear()

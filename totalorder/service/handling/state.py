@@ -117,7 +117,7 @@ class State(OpenRows):
         models = [each["expr"] for each in described if each["expr"] is each.get("entity")]
         if models and (len(described) > 1 or not isinstance(models[0], type) or statement._with_options):
             self._run.need_session("it selects an alias or a model beside something else, or has options")
-        rows = (self._by_class.get(models[0]) or self._leave(models[0])) if models else None
+        rows = self._table_of(models[0]).rows if models else None
 
         if rows is None:
             return list(map(tuple, self._run.connection().execute(statement)))
@@ -192,11 +192,11 @@ class State(OpenRows):
 
     def _counter(self, name: str, find_first: Callable[[], int]) -> Any:
         """Return a counter as a row, so that a rejection undoes its change."""
-        rows = self._workspace.by_table[self._run.counter_table]
-        if (counter := State.get(self, rows.table.model, name)) is None:
-            counter = object.__new__(rows.table.row_class)
+        table = self._run.counter_table
+        if (counter := State.get(self, table.model, name)) is None:
+            counter = object.__new__(table.row_class)
             counter.__dict__ = {"name": name, "value": find_first()}
-            self._open[rows, name] = [counter, None]
+            self._open_row(self._table_of(table.model), name, counter, None)
         return counter
 
     def _advance(self, name: str, find_first: Callable[[], int]) -> int:
@@ -254,10 +254,10 @@ class State(OpenRows):
         self._replaced.clear()
         for rows, key, before, after in changes:
             self._note_written(rows, key, before, after)
-            opened = self._open[rows, key]
-            opened[1] = after
+            opened = self._table_of(rows.table.model).open[key]
+            opened.stored = after
             if after is not None:
-                opened[0].__dict__.update(rows.table.unshown(after))
+                opened.row.__dict__.update(rows.table.unshown(after))
 
 
 def check_select(statement: object) -> None:

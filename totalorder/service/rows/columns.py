@@ -14,7 +14,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from datetime import UTC, date, datetime
 from decimal import ROUND_HALF_UP, Context, Decimal
-from typing import Any
+from typing import Any, NamedTuple
 from uuid import UUID
 
 from sqlalchemy import Dialect, make_url, types
@@ -60,6 +60,17 @@ class Unsupported(Exception):
     """A column would let replicas differ. The argument is the reason."""
 
 
+class AsIs(NamedTuple):
+    """Values that `store` returns unchanged: integers in this range, or ASCII texts up to this length, without NUL."""
+
+    kind: type[int | str] | None
+    lowest: int
+    highest: int
+
+
+_NOTHING_AS_IS = AsIs(None, 0, 0)
+
+
 @dataclass(frozen=True, kw_only=True)
 class Codec:
     """The conversions of one column type. None of them takes None."""
@@ -68,8 +79,7 @@ class Codec:
     """Names the family of types. A column of the database must have the same kind as in the model."""
     store: Convert
     """From a handler's value to the stored one. Raises Unfit."""
-    as_is: str = "False"
-    """A Python condition under which `store` would return `value` unchanged. It saves that call."""
+    as_is: AsIs = _NOTHING_AS_IS
     size: float = math.inf
     """The largest number of bits, characters or digits."""
     show: Convert | None = None
@@ -173,7 +183,7 @@ def _integer(bits: int) -> Codec:
             raise Unfit(f"an integer of more than {bits} bits")
         return value
 
-    return Codec(kind="integer", store=store, as_is=f"type(value) is int and {start} <= value < {end}", size=bits)
+    return Codec(kind="integer", store=store, as_is=AsIs(int, start, end - 1), size=bits)
 
 
 def _float(column_type: types.Float[Any]) -> Codec:
@@ -217,8 +227,7 @@ def _numeric(column_type: types.Numeric[Any]) -> Codec:
 
 
 def _text(max_chars: float, max_bytes: float) -> Codec:
-    max_ascii = min(max_chars, max_bytes, sys.maxsize)
-    as_is = rf"type(value) is str and value.isascii() and len(value) <= {max_ascii} and '\0' not in value"
+    as_is = AsIs(str, 0, int(min(max_chars, max_bytes, sys.maxsize)))
 
     def store(value: Any) -> Any:
         if type(value) is not str:

@@ -1,69 +1,71 @@
-"""Generates the two functions that convert a table's rows after each event, as `dataclasses` generates `__init__`.
+"""`Converter`: gives a handler's rows their stored form after each event. It is compiled."""
 
-A loop over the columns, with a call for each value, took a third of a payment's time.
-"""
+from collections.abc import Callable, Sequence
+from typing import Any, NoReturn
 
-from collections.abc import Callable, Mapping, Sequence
-from typing import Any, NamedTuple, NoReturn
-
-from totalorder.service.rows.columns import Convert
+from totalorder.service.rows.columns import Codec, Convert
 
 Stored = dict[str, Any]
 """The stored values of a row, by attribute. Nothing changes such a dictionary: a change makes a new one."""
 
-_STORED = """
-def stored(values):
-    row = {{}}
-{columns}
-    return row
-"""
-_STORE_COLUMN = """
-    value = values.get({name!r})
-    row[{name!r}] = value if {as_is} else store_{index}(value)
-"""
-_CHANGED = """
-def changed(before, values):
-    row = before
-{columns}
-    return row
-"""
-_CHANGE_COLUMN = """
-    if (value := values.get({name!r})) is not before[{name!r}]:
-        if not ({as_is}):
-            value = store_{index}(value)
-        if value != before[{name!r}]:
-            if {is_key}:
-                refuse_key()
+
+class ColumnRule:
+    """The conversion of one column. `store` is that of the codec, with the errors that a handler should get."""
+
+    __slots__ = ("_as_is", "_highest", "_lowest", "_store", "is_key", "name")
+
+    def __init__(self, name: str, codec: Codec, store: Convert, *, is_key: bool) -> None:
+        self.name = name
+        self.is_key = is_key
+        self._store = store
+        self._as_is: Any = codec.as_is.kind
+        self._lowest = codec.as_is.lowest
+        self._highest = codec.as_is.highest
+
+    def stored(self, value: Any) -> Any:
+        """Return a value's stored form. The commonest values are their own, and need no call."""
+        if type(value) is not self._as_is:
+            return self._store(value)
+        if type(value) is str:
+            text = value
+            if text.isascii() and len(text) <= self._highest and "\0" not in text:
+                return value
+        elif self._lowest <= value <= self._highest:
+            return value
+        return self._store(value)
+
+
+class Converter:
+    """Its methods take a row's attributes, and raise the errors of the columns' `store`.
+
+    Args:
+        refuse_key: It is called if an existing row's key has changed.
+    """
+
+    __slots__ = ("_blank", "_columns", "_refuse_key")
+
+    def __init__(self, columns: Sequence[ColumnRule], refuse_key: Callable[[], NoReturn]) -> None:
+        self._columns = tuple(columns)
+        self._blank: Stored = dict.fromkeys([column.name for column in columns])
+        self._refuse_key = refuse_key
+
+    def stored(self, values: dict[str, Any]) -> Stored:
+        """Return the stored form of a new row."""
+        row = self._blank.copy()
+        for column in self._columns:
+            row[column.name] = column.stored(values.get(column.name))
+        return row
+
+    def changed(self, before: Stored, values: dict[str, Any]) -> Stored:
+        """Return the new stored form of an existing row, or `before` itself if nothing has changed."""
+        row = before
+        for column in self._columns:
+            old = before[column.name]
+            if (value := values.get(column.name)) is old or (value := column.stored(value)) == old:
+                continue
+            if column.is_key:
+                self._refuse_key()
             if row is before:
                 row = before.copy()
-            row[{name!r}] = value
-"""
-
-
-class ColumnRule(NamedTuple):
-    """See Codec for `store` and `as_is`."""
-
-    name: str
-    is_key: bool
-    store: Convert
-    as_is: str
-
-
-class Converters(NamedTuple):
-    """Both take a row's attributes, and raise the errors of `store`."""
-
-    stored: Callable[[Mapping[str, Any]], Stored]
-    """Returns the stored form of a new row."""
-    changed: Callable[[Stored, Mapping[str, Any]], Stored]
-    """Takes an existing row's stored form first. Returns the new one, or the same object if nothing has changed."""
-
-
-def generate(columns: Sequence[ColumnRule], refuse_key: Callable[[], NoReturn]) -> Converters:
-    """Return a table's converters. `refuse_key` is called if an existing row's key has changed."""
-    names: dict[str, Any] = {f"store_{index}": column.store for index, column in enumerate(columns)}
-    names["refuse_key"] = refuse_key
-
-    for function, step in ((_STORED, _STORE_COLUMN), (_CHANGED, _CHANGE_COLUMN)):
-        steps = "".join(step.format(index=index, **column._asdict()) for index, column in enumerate(columns))
-        exec(function.format(columns=steps), names)  # noqa: S102 - attribute names are quoted, and the rest is ours
-    return Converters(names["stored"], names["changed"])
+            row[column.name] = value
+        return row

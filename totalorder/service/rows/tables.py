@@ -13,7 +13,7 @@ from sqlalchemy.schema import sort_tables_and_constraints
 from totalorder.errors import Error, EventRejected, SettingsError
 from totalorder.service.rows import columns
 from totalorder.service.rows.columns import Codec, Convert, Unfit, UnfitType, Unsupported, WrongType
-from totalorder.service.rows.converters import ColumnRule, Stored as Stored, generate
+from totalorder.service.rows.converters import ColumnRule, Converter, Stored as Stored
 from totalorder.service.rows.defaults import Clock, Constant, Left, Make, is_numbered, make_of
 
 MAX_INDEX_BYTES = 2_000
@@ -88,9 +88,9 @@ class Table:
         self.value_names = tuple(field.name for field in self.fields if field not in self.key_fields)
 
         rules = [self._rule(field) for field in self.fields]
-        self.stores = {rule.name: rule.store for rule in rules}
-        self.stored, self.changed = generate(rules, self.refuse_key)
-        """See Converters. They and `stores` raise EventRejected or WrongType."""
+        self.stores = {rule.name: rule.stored for rule in rules}
+        self.converter = Converter(rules, self.refuse_key)
+        """It and `stores` raise EventRejected or WrongType."""
         self._loads = [(field.name, field.codec.load) for field in self.fields if field.codec.load]
         self.shows: Sequence[tuple[str, Convert]] = [(it.name, it.codec.show) for it in self.fields if it.codec.show]
         self.seeds = [
@@ -212,7 +212,7 @@ class Table:
             except Unfit as unfit:
                 raise self._error(field.column, unfit) from None
 
-        return ColumnRule(field.name, field in self.key_fields, store, field.codec.as_is)
+        return ColumnRule(field.name, field.codec, store, is_key=field in self.key_fields)
 
     def _error(self, column: Column[Any], unfit: Unfit) -> EventRejected | WrongType:
         subject = f"The column {self.name}.{column.name}"
