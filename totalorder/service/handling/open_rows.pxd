@@ -9,6 +9,10 @@ cdef class OpenTable:
     cdef readonly object rows, table, row_class, key_name, key_type, stored, changed
     cdef readonly dict open, known, updates
     cdef readonly bint shows, completes
+    cdef list _all_open
+
+    @cython.locals(opened=OpenRow)
+    cpdef open_row(self, key, row, dict stored)
 
 @cython.final
 @cython.freelist(16)
@@ -28,12 +32,6 @@ cdef class OpenRows:
 
     @cython.locals(own=OpenTable, opened=OpenRow, values=dict)
     cpdef add(self, row)
-
-    @cython.locals(own=OpenTable)
-    cpdef OpenTable _table_of(self, model)
-
-    @cython.locals(opened=OpenRow)
-    cpdef _open_row(self, OpenTable own, key, row, dict stored)
 
     @cython.locals(changes=list, own=OpenTable, opened=OpenRow, before=dict, after=dict)
     cpdef list _changes(self)

@@ -21,12 +21,13 @@ class OpenTable:
     """A table's open rows. It repeats what each event needs of `rows`, which compiled code then need not look up."""
 
     __slots__ = (
-        *("changed", "completes", "key_name", "key_type", "known", "open"),
+        *("_all_open", "changed", "completes", "key_name", "key_type", "known", "open"),
         *("row_class", "rows", "shows", "stored", "table", "updates"),
     )
 
-    def __init__(self, rows: Rows) -> None:
+    def __init__(self, rows: Rows, all_open: "list[OpenRow]") -> None:
         self.open: dict[Any, OpenRow] = {}
+        self._all_open = all_open
         self.rows = rows
         self.known = rows.known
         self.table = table = rows.table
@@ -40,9 +41,19 @@ class OpenTable:
         self.completes = bool(table.numbered or table.defaults)
         self.updates = table.updates
 
+    def open_row(self, key: Any, row: Any, stored: Stored | None) -> None:
+        """Note that the handler has a row of a key that is not open yet."""
+        opened = OpenRow.__new__(OpenRow)  # compiled, this is no call
+        opened.owner = self
+        opened.key = key
+        opened.row = row
+        opened.stored = stored
+        self.open[key] = opened
+        self._all_open.append(opened)
+
 
 class OpenRow:
-    """A key that the handler has a plain row of. `_open_row` creates it."""
+    """A key that the handler has a plain row of. `OpenTable.open_row` creates it."""
 
     __slots__ = ("key", "owner", "row", "stored")
 
@@ -81,7 +92,7 @@ class OpenRows:
         Raises:
             Error: The key has the wrong type.
         """
-        own = self._table_of(model)
+        own = self._tables.get(model) or self._table_of(model)
         if type(key) is not own.key_type and (key := own.table.key_from(key)) is None:
             return None
         if (opened := own.open.get(key)) is not None:
@@ -95,7 +106,7 @@ class OpenRows:
         row: Row = _new(own.row_class)
         values = stored
         row.__dict__ = own.table.shown(values) if own.shows else values.copy()
-        self._open_row(own, key, row, values)
+        own.open_row(key, row, values)
         return row
 
     def add(self, row: Row) -> Row:
@@ -104,7 +115,7 @@ class OpenRows:
         Raises:
             EventRejected: A row with its primary key exists, or the key is invalid.
         """
-        own = self._table_of(type(row))
+        own = self._tables.get(type(row)) or self._table_of(type(row))
         if type(row) is not own.row_class:
             self._make_plain(own.table, row)
 
@@ -121,7 +132,7 @@ class OpenRows:
                 opened.row = row
                 return row
         elif (stored := own.known.get(key, _UNKNOWN)) is None or (stored is _UNKNOWN and self._is_free(own.rows, key)):
-            self._open_row(own, key, row, None)
+            own.open_row(key, row, None)
             return row
         raise duplicate(own.table)
 
@@ -136,23 +147,17 @@ class OpenRows:
         opened.row = None
 
     def _table_of(self, model: Any) -> OpenTable:
-        """Return the table of a model with plain rows. For any other, the handler runs again on a Session."""
+        """Return the table of a model with plain rows. For any other, the handler runs again on a Session.
+
+        `get` and `add` look in `_tables` first, because this call is not compiled away.
+        """
         if (own := self._tables.get(model)) is not None:
             return own
         if (rows := self._workspace.by_class.get(model)) is None:
             self._run.need_session(f"{getattr(model, '__name__', '')} {self._run.models.of(model).why_not_plain}")
 
-        own = self._tables[rows.table.model] = self._tables[rows.table.row_class] = OpenTable(rows)
+        own = self._tables[rows.table.model] = self._tables[rows.table.row_class] = OpenTable(rows, self._open)
         return own
-
-    def _open_row(self, own: OpenTable, key: Any, row: Any, stored: Stored | None) -> None:
-        opened = OpenRow.__new__(OpenRow)  # compiled, this is no call
-        opened.owner = own
-        opened.key = key
-        opened.row = row
-        opened.stored = stored
-        own.open[key] = opened
-        self._open.append(opened)
 
     def _make_plain(self, table: Table, row: Any) -> None:
         values = row.__dict__

@@ -196,7 +196,7 @@ class State(OpenRows):
         if (counter := State.get(self, table.model, name)) is None:
             counter = object.__new__(table.row_class)
             counter.__dict__ = {"name": name, "value": find_first()}
-            self._open_row(self._table_of(table.model), name, counter, None)
+            self._table_of(table.model).open_row(name, counter, None)
         return counter
 
     def _advance(self, name: str, find_first: Callable[[], int]) -> int:

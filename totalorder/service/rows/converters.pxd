@@ -4,7 +4,7 @@ cimport cython
 
 @cython.final
 cdef class ColumnRule:
-    cdef readonly str name
+    cdef readonly object name  # SQLAlchemy's names are a subclass of str
     cdef readonly bint is_key
     cdef object _store, _as_is, _lowest, _highest
 
