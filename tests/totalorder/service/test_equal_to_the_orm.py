@@ -24,7 +24,7 @@ KINDS = (*ALL, "postgresql+psycopg2")
 @pytest.fixture
 def early_writes(monkeypatch):
     """Let small batches load and write early."""
-    monkeypatch.setattr(loaded, "_FIRST_KEYS", 1)
+    monkeypatch.setattr(loaded, "_MIN_POSTPONED_KEYS", 2)
     monkeypatch.setattr(batch, "_CLOCK_EVERY", 1)
     monkeypatch.setattr(batch, "_WRITE_EVERY", 5)
     monkeypatch.setattr(writer, "_MIN_EARLY_ROWS", 1)

@@ -1,6 +1,8 @@
 """What a batch decides in memory equals what PostgreSQL decides, and costs no statement for each event."""
 
 import logging
+import threading
+from collections import Counter
 from contextlib import nullcontext
 from decimal import Decimal
 
@@ -272,7 +274,7 @@ def test_keys_queries_and_violations_cost_no_statement_for_each_event(way, domai
 def test_a_large_batch_loads_its_keys_together_and_keeps_its_own_changes(alias, domain, url, monkeypatch):
     monkeypatch.setattr("totalorder.service.batches.batch.MAX_S", 600)
     monkeypatch.setattr("totalorder.service.batches.payloads._MANY", 0)
-    monkeypatch.setattr(loaded, "_FIRST_KEYS", 10)
+    monkeypatch.setattr(loaded, "_MIN_POSTPONED_KEYS", 20)
     thing = model_with(visits=sa.Column(sa.Integer))
     visit = create_model("Visit", key=(int, Field(alias=alias)))
 
@@ -293,6 +295,35 @@ def test_a_large_batch_loads_its_keys_together_and_keeps_its_own_changes(alias, 
     expected = dict.fromkeys(range(0, 200, 2), 1) | {key: 2 - key % 2 for key in range(200, 400)} | {399: 11}
     assert dict(sql(url, "SELECT id, visits FROM things")) == expected
     assert sum("unnest" in statement for statement in statements) < 20
+
+
+@on("postgresql")
+@pytest.mark.parametrize(("rows", "is_early"), [(200, True), (20, False)], ids=["spread", "shared"])
+def test_updates_are_written_early_only_if_few_events_share_a_row(rows, is_early, domain, url, monkeypatch):
+    monkeypatch.setattr("totalorder.service.batches.batch.MAX_S", 600)
+    monkeypatch.setattr("totalorder.service.batches.batch._WRITE_EVERY", 32)
+    monkeypatch.setattr("totalorder.service.rows.writer._MIN_EARLY_ROWS", 10)
+    thing = model_with(visits=sa.Column(sa.Integer))
+    thing.metadata.create_all(sa.create_engine(url, poolclass=sa.NullPool))
+    sql(url, f"INSERT INTO things SELECT generate_series(0, {rows - 1}), 0")
+
+    def handle(event: dict, state):
+        state.get(thing, event["key"]).visits += 1
+
+    def note(_connection, _cursor, statement, *_):
+        if statement.startswith("INSERT INTO things"):
+            writers.add(threading.current_thread().name)
+
+    engine, writers = sa.create_engine(url), set()
+    sa.event.listen(engine, "before_cursor_execute", note)
+    keys = [number % rows for number in range(220)]
+    for key in keys:
+        domain.publish("events", {"key": key})
+    domain.run_until_idle(service_of(domain, engine, handle, models=[thing]).run)
+    engine.dispose()
+
+    assert dict(sql(url, "SELECT id, visits FROM things")) == Counter(keys)
+    assert any(name.startswith("totalorder-writer") for name in writers) == is_early
 
 
 @on("postgresql")

@@ -198,7 +198,7 @@ class Batch(ABC):
                 if time.monotonic() > deadline:
                     return index + 1
                 if index and index % _WRITE_EVERY == 0:
-                    workspace.write_early()
+                    workspace.write_early(len(topics))
             if misses:
                 began = time.monotonic()
                 self._lookahead.after_misses(payload)

@@ -23,8 +23,9 @@ MAX_GROUPED_ROWS = 50_000
 _SMALL_CHARS = 1_000
 _FIRST_STEP = 32
 _GROWTH = 8
-_FIRST_KEYS = 1_500
-"""Their events take about as long as PostgreSQL needs for the other keys of a batch."""
+_MIN_POSTPONED_KEYS = 3_000
+_FIRST_SHARE = 0.25
+"""Of a batch's keys. Their events take about as long as PostgreSQL needs for the other keys."""
 _MAX_TOGETHER = 400
 """With more keys, a round trip matters less than the width of the records."""
 
@@ -130,28 +131,27 @@ class Loader:
             rows.known.update(dict.fromkeys(keys))
             self.remember(rows, own)
 
-    def postponed(self, keys: Mapping[Rows, list[Any]]) -> tuple[Rows, list[Any]] | None:
-        """Take the later keys out of the longest list, if they are many and their rows are small."""
+    def postponed(self, keys: Mapping[Rows, list[Any]]) -> dict[Rows, list[Any]]:
+        """Take the later keys out of the long lists whose rows are small."""
+        later = {}
         for rows, own in keys.items():
             own[:] = _missing(rows, own)
-        if max(map(len, keys.values()), default=0) < 2 * _FIRST_KEYS:
-            return None
-        rows = max(keys, key=lambda rows: len(keys[rows]))
-        if _large_names(rows.table) or not statements.takes_arrays(self._connection(), rows.table):
-            return None
+            is_long = len(own) >= _MIN_POSTPONED_KEYS
+            if is_long and not _large_names(rows.table) and statements.takes_arrays(self._connection(), rows.table):
+                first = int(len(own) * _FIRST_SHARE)
+                later[rows] = own[first:]
+                del own[first:]
+        return later
 
-        later = keys[rows][_FIRST_KEYS:]
-        del keys[rows][_FIRST_KEYS:]
-        return rows, later
-
-    def fetch(self, connection: Connection, rows: Rows, keys: list[Any]) -> Callable[[], None]:
+    def fetch(self, connection: Connection, keys: Mapping[Rows, list[Any]]) -> Callable[[], None]:
         """Load keys in another thread. The result makes those known that no event has touched since."""
-        found = statements.load(connection, rows.table, _possible(rows.table, keys))
+        found = {rows: statements.load(connection, rows.table, _possible(rows.table, keys[rows])) for rows in keys}
 
         def finish() -> None:
-            untouched = [row for row in found if rows.table.key_of(row) not in rows.known]
-            rows.known.update(dict.fromkeys(filterfalse(rows.known.__contains__, keys)))
-            self.remember(rows, untouched)
+            for rows, own in keys.items():
+                untouched = [row for row in found[rows] if rows.table.key_of(row) not in rows.known]
+                rows.known.update(dict.fromkeys(filterfalse(rows.known.__contains__, own)))
+                self.remember(rows, untouched)
 
         return finish
 

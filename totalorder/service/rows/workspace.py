@@ -93,8 +93,8 @@ class Workspace(Writer):
             self.load(rows, keys)
         for rows, keys in guessed.items():
             self.loader.preload(rows, keys)
-        if later is not None:
-            self._start_early(self.loader.fetch, *later)
+        if later:
+            self._start_early(self.loader.fetch, later)
 
     def load_missed(self, lookup: Lookup, key: Any) -> None:
         """Load what the current event needs. There may be no room for the members of a group."""

@@ -24,6 +24,8 @@ from totalorder.service.rows.loaded import Change, Lookup, Rows
 from totalorder.service.rows.tables import Stored, Table
 
 _MIN_EARLY_ROWS = 500
+_SPREAD = 0.8
+"""If a batch has loaded this many keys of a table for each event, few of its events change the same row."""
 _STAY_IN_ORDER = 32
 """For how many events after a step the proved changes are steps too. Each switch would need a flush."""
 Assumed = dict[tuple[str, Grouping], set[tuple[Any, int]]]
@@ -293,18 +295,18 @@ class Writer:
         assumed, self.assumed = self.assumed, defaultdict(set)
         return assumed
 
-    def write_early(self) -> None:
-        """Between events, start to write a table with many new rows, so that PostgreSQL works during the next ones."""
+    def write_early(self, batch_size: int) -> None:
+        """Between events, start to write the tables with many changes, so that PostgreSQL works during later events."""
         if self._connection.dialect.name != "postgresql" or (self._early is not None and not self._early.done()):
             return
-        new = {rows: list(rows.merged.values()).count(None) for rows in self.by_table.values()}
-        rows = max(new, key=new.__getitem__)
-        if new[rows] < _MIN_EARLY_ROWS or rows.table.name in self._stepped or (self._steps and self._has_proved):
+        unstepped = [rows for rows in self.by_table.values() if rows.table.name not in self._stepped]
+        due = [rows for rows in unstepped if _is_due(rows, batch_size)]
+        if not due or (self._steps and self._has_proved):
             return
 
-        chosen = self._with_prerequisites([rows])
+        deferred = [name for rows in due if rows.constraints.provable for name in rows.constraints.provable.deferred]
+        chosen = self._with_prerequisites(due)
         self._leave_to_inserts(chosen)
-        deferred = rows.constraints.provable.deferred if rows.constraints.provable else ()
         self._start_early(_write, self._take_assumed(), self._take(chosen), deferred)
 
     def _drop_unwritten(self, tables: Iterable[Rows]) -> None:
@@ -327,6 +329,14 @@ def _write(connection: Connection, assumed: Assumed, writes: Iterable[_Write], d
         statements.write(connection, table, action, names, rows, in_order=False)
     if deferred:
         statements.check_deferred(connection, deferred)
+
+
+def _is_due(rows: Rows, batch_size: int) -> bool:
+    """Return whether an early write has enough rows that the batch will probably not change again."""
+    if len(rows.merged) < _MIN_EARLY_ROWS:
+        return False
+    is_spread = len(rows.known) >= _SPREAD * batch_size
+    return is_spread or list(rows.merged.values()).count(None) >= _MIN_EARLY_ROWS
 
 
 def _merged_changes(rows: Rows) -> tuple[list[Stored], list[Stored], list[Stored]]:
