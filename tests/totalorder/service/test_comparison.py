@@ -12,7 +12,7 @@ import sqlalchemy as sa
 from services.databases import ALL, on, sql
 from services.programs import KEYS, TYPES
 from services.replicas import OWN_TOPIC, Replicas, under_load
-from services.running import Account, model_with
+from services.running import Account, deposit, model_with
 from waiting import BOUND_S, wait_until
 
 from totalorder.cli.app import main
@@ -345,9 +345,8 @@ def test_an_unsuitable_backup_is_refused(backup, command, tmp_path):
 # --- switch -----------------------------------------------------------------------------------------------------------
 
 
-def deposit_with_a_fee(payment: dict, state) -> None:
-    account = state.get(Account, payment["to"]) or state.add(Account(payment["to"], 0))
-    account.balance += payment["amount"] - (state.rules >= 2)
+def deposit_with_a_fee(payment: dict, state) -> int:
+    return deposit(payment | {"amount": payment["amount"] - (state.rules >= 2)}, state)
 
 
 def test_a_switch_needs_the_code_on_every_replica_or_force(domain, pair, replicas, command):
