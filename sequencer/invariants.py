@@ -2,13 +2,12 @@
 
 import numpy as np
 
-from totalorder.sequencer.shards import with_counts
-from totalorder.sequencer.state import State
+from totalorder.sequencer.state import State, with_counts
 from totalorder.sequencer.state_validation import check_state
 
 
 def check_step(before: State, after: State, events: int) -> None:
-    """Checks that a step produced a valid successor state. `events` is the number stamped by all shards together."""
+    """Checks that a step produced a valid successor state. `events` is the number that it stamped."""
     hot, former = after.hot, before.hot
     try:
         check_state(after, former.batch + 1)

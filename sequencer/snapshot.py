@@ -1,6 +1,6 @@
 """Snapshots of the sequencer's state on `<domain>.state`, which let recovery start without the full history.
 
-Every shard writes its state after the same batch, in parts. Once that batch is completely on the stamps topic, the job
+The job writes its state after a batch, in parts. Once that batch is completely on the stamps topic, the job
 writes a *mark*. The mark completes the snapshot and holds the rest of a checkpoint: the offsets of the event partitions
 and the batch's location on the stamps topic. Older snapshots are then obsolete. A snapshot contains the digests of its
 batch, which recovery compares with the stamps (recovery.py, docs/adr/0016).
@@ -16,8 +16,8 @@ from typing import Any
 import pyarrow as pa
 
 from totalorder.errors import LimitExceeded, StateError, WireError
-from totalorder.sequencer.state import State, decode_cold, decode_hot, encode_cold, encode_hot
-from totalorder.sequencer.state_validation import require_sound
+from totalorder.sequencer.state import Shard, State, decode_shard, encode_cold, encode_hot
+from totalorder.sequencer.state_validation import sound_state
 from totalorder.sequencer.wire.cuts import Cut
 from totalorder.sequencer.wire.limits import (
     MAX_ANSWER_BYTES,
@@ -28,7 +28,6 @@ from totalorder.sequencer.wire.limits import (
     MAX_KAFKA_TOPIC_CHARS,
     MAX_PART_BYTES,
     MAX_PARTS,
-    MAX_SHARDS,
     MAX_STAMPS_PARTITIONS,
     MAX_STATE_BYTES,
     MAX_TOPIC_ID_CHARS,
@@ -52,7 +51,7 @@ _PART_OVERHEAD = 500
 
 @dataclass(frozen=True, kw_only=True)
 class SnapshotMark:
-    """Confirms that every shard's state after `batch` is written and that the batch is fully stamped.
+    """Confirms that the state after `batch` is written and that the batch is fully stamped.
 
     Attributes:
         cut: The last completed cut.
@@ -67,7 +66,6 @@ class SnapshotMark:
     domain: str
     incarnation: int
     batch: int
-    shards: int
     cut: int
     ends: Mapping[Source, int]
     starts: Mapping[Source, int]
@@ -79,17 +77,14 @@ class SnapshotMark:
 
 @dataclass(frozen=True, kw_only=True)
 class Snapshot:
-    """A mark and the validated, mutually consistent states of its shards.
-
-    The states lack the co-subscription counts. `shards.with_counts` fills them in.
-    """
+    """A mark and its validated state. The state lacks the co-subscription counts, which `with_counts` fills in."""
 
     mark: SnapshotMark
-    states: tuple[State, ...]
+    state: State
 
 
 def encode_parts(state: State, max_part_bytes: int = MAX_PART_BYTES) -> Iterator[WireRecord]:
-    """Yields the records of one shard's state, in order."""
+    """Yields the records of a state, in order."""
     hot, config = encode_hot(state.hot), state.cold.config
     # The counts can be recomputed from the subscriptions, and can be larger than the rest of the state.
     raw = b"".join((_LENGTH.pack(len(hot)), hot, encode_cold(replace(state.cold, counts={}))))
@@ -102,7 +97,7 @@ def encode_parts(state: State, max_part_bytes: int = MAX_PART_BYTES) -> Iterator
             version=VERSION,
             incarnation=config.incarnation,
             batch=state.hot.batch,
-            shard=config.shard,
+            shard=0,
             digest=_digest_of(raw),
             part=part,
             parts=len(begins),
@@ -110,8 +105,9 @@ def encode_parts(state: State, max_part_bytes: int = MAX_PART_BYTES) -> Iterator
 
 
 def encode_mark(mark: SnapshotMark) -> WireRecord:
-    """Returns the record for a mark. Its JSON has the mark's fields, in their order."""
-    content = vars(mark) | {"ends": _by_topic(mark.ends), "starts": _by_topic(mark.starts)}
+    """Returns the record for a mark. Its JSON has the mark's fields in their order, and the constant `shards`."""
+    head = {"domain": mark.domain, "incarnation": mark.incarnation, "batch": mark.batch, "shards": 1}
+    content = head | vars(mark) | {"ends": _by_topic(mark.ends), "starts": _by_topic(mark.starts)}
     value = json.dumps(content, separators=(",", ":")).encode()
     return WireRecord.of(value, kind=MARK, version=VERSION, incarnation=mark.incarnation, batch=mark.batch)
 
@@ -148,7 +144,8 @@ def cut_of(mark: SnapshotMark) -> Cut:
 class SnapshotAssembler:
     """Reassembles a mark's snapshot from the records of the state topic, read in order.
 
-    A replayed batch writes its state again. Parts with equal content are interchangeable.
+    A replayed batch writes its state again. Parts with equal content are interchangeable. Releases up to 0.12 could
+    divide the state among several shards, each of which wrote its own parts.
     """
 
     mark: SnapshotMark
@@ -169,7 +166,7 @@ class SnapshotAssembler:
             raise self._error("its part headers are missing or malformed") from None
         if (incarnation, batch) != (self.mark.incarnation, self.mark.batch):
             return
-        if value is None or not (part < parts <= MAX_PARTS and shard < self.mark.shards):
+        if value is None or not (part < parts <= MAX_PARTS and shard < len(self.mark.stamps_begins)):
             raise self._error(f"it is part {part} of {parts} of shard {shard}")
         self._held += len(value) + _PART_OVERHEAD
         if self._held > MAX_STATE_BYTES:
@@ -192,13 +189,14 @@ class SnapshotAssembler:
                 raise StateError(
                     f"Conflicting snapshot: {self._name} has two different states for shard {shard}", remedy=_FOREIGN
                 )
-        missing = sorted(set(range(self.mark.shards)) - found.keys())
-        if missing:
-            raise StateError(f"Incomplete snapshot: {self._name} lacks the state of shard {missing[0]}", remedy="")
         self._attempts.clear()
-        states = tuple(_state(*found.pop(shard)) for shard in range(self.mark.shards))
-        require_sound(states, self.mark.domain, self.mark.batch, self._name)
-        return Snapshot(mark=self.mark, states=states)
+
+        shards = {number: _shard(*found.pop(number)) for number in sorted(found)}
+        expected = shards[0].shards if 0 in shards else 1
+        if (missing := next((number for number in range(expected) if number not in shards), None)) is not None:
+            raise StateError(f"Incomplete snapshot: {self._name} lacks the state of shard {missing}", remedy="")
+        state = sound_state(list(shards.values()), self.mark.domain, self.mark.batch, self._name)
+        return Snapshot(mark=self.mark, state=state)
 
     @property
     def _name(self) -> str:
@@ -208,12 +206,10 @@ class SnapshotAssembler:
         return WireError(f"Invalid record on {self.mark.domain}.state: {why}", remedy=_FOREIGN)
 
 
-def _state(content: bytes, max_units: int) -> State:
+def _shard(content: bytes, max_units: int) -> Shard:
     (length,) = _LENGTH.unpack_from(content)
     middle = _LENGTH.size + length
-    return State(
-        hot=decode_hot(content[_LENGTH.size : middle], max_units), cold=decode_cold(content[middle:], max_units)
-    )
+    return decode_shard(content[_LENGTH.size : middle], content[middle:], max_units)
 
 
 def _unpacked(packed: bytes) -> bytes:
@@ -238,7 +234,6 @@ def _mark(content: Mapping[str, Any], domain: str) -> SnapshotMark:
         domain=_text(content["domain"]),
         incarnation=_within(content["incarnation"], 1),
         batch=_within(content["batch"], 1),
-        shards=_within(content["shards"], 1, MAX_SHARDS),
         cut=_within(content["cut"], 1),
         ends=_sources(content["ends"]),
         starts=_sources(content["starts"]),
@@ -248,7 +243,7 @@ def _mark(content: Mapping[str, Any], domain: str) -> SnapshotMark:
         keys=tuple(_text(print_, 64) for print_ in content["keys"]),
     )
     partitions = len(mark.stamps_begins)
-    if mark.domain != domain or not mark.shards <= partitions <= MAX_STAMPS_PARTITIONS:
+    if mark.domain != domain or not _within(content["shards"], 1) <= partitions <= MAX_STAMPS_PARTITIONS:
         raise ValueError(f"it belongs to domain {mark.domain:.99} and has {partitions} stamps partitions")
     if mark.stamps_ends is not None:
         if len(mark.stamps_ends) != partitions:

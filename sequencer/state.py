@@ -6,8 +6,8 @@ state is written for another reason, or until enough renewals justify writing it
 by convention: each step creates new ones.
 """
 
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
 from functools import cached_property
 from itertools import pairwise
 from typing import Any, NamedTuple
@@ -18,7 +18,7 @@ from totalorder.errors import StateError
 from totalorder.sequencer.groups import Counts
 from totalorder.sequencer.packing import pack, readable, unpack
 from totalorder.sequencer.wire.arrays import Ints
-from totalorder.sequencer.wire.limits import MAX_SHARDS, MAX_STAMPS_PARTITIONS, MAX_STATE_UNITS
+from totalorder.sequencer.wire.limits import MAX_STAMPS_PARTITIONS, MAX_STATE_UNITS
 from totalorder.sequencer.wire.names import DomainTopics, is_live_nonce, stamps_partition
 from totalorder.sequencer.wire.safe_json import number, text
 from totalorder.sequencer.wire.stamps import KafkaTopic
@@ -44,8 +44,6 @@ class EngineConfig:
     identity: str
     incarnation: int = 1
     stamps_partitions: int = 4
-    shards: int = 1
-    shard: int = 0
     min_subscriptions: int = 1
     topic_by: str = "topic"
     keyframe_every: int = 1024
@@ -54,14 +52,8 @@ class EngineConfig:
         DomainTopics(domain=self.domain)
         if not 1 <= self.stamps_partitions <= MAX_STAMPS_PARTITIONS:
             raise ValueError(f"stamps_partitions must be 1 to {MAX_STAMPS_PARTITIONS}")
-        if not 1 <= self.shards <= min(MAX_SHARDS, self.stamps_partitions):
-            raise ValueError(f"shards must be 1 to {MAX_SHARDS} and at most stamps_partitions")
-        if not 0 <= self.shard < self.shards or self.min_subscriptions not in (1, 2) or self.keyframe_every < 1:
-            raise ValueError("shard, min_subscriptions or keyframe_every is out of range")
-
-    def own_partitions(self) -> range:
-        """Returns this shard's stamps partitions: those whose number modulo `shards` equals `shard`."""
-        return range(self.shard, self.stamps_partitions, self.shards)
+        if self.min_subscriptions not in (1, 2) or self.keyframe_every < 1:
+            raise ValueError("min_subscriptions or keyframe_every is out of range")
 
 
 Lost = Mapping[int, tuple[int, int]]
@@ -96,7 +88,7 @@ NO_RENEWALS = Renewals(np.zeros(0, dtype=np.int64), np.zeros(0, dtype=np.int64))
 
 @dataclass(frozen=True, kw_only=True)
 class Hot:
-    """The counters. They are equal in all shards, except for `digests`, `owed`, `rekey` and `opening`."""
+    """The counters, the digests and the pending entries."""
 
     batch: int
     g: int
@@ -119,7 +111,7 @@ class Hot:
 
 @dataclass(frozen=True, kw_only=True)
 class Cold:
-    """Names and subscriptions (the same in all shards) and the co-subscription counts of the shard's topics."""
+    """Names, subscriptions and co-subscription counts."""
 
     config: EngineConfig
     kafka_topics: tuple[KafkaTopic, ...]
@@ -173,7 +165,7 @@ class Cold:
 
     @cached_property
     def members(self) -> dict[int, Ints]:
-        """A lazily filled cache of the other group members of each of the shard's topics."""
+        """A lazily filled cache of the other group members of each topic."""
         return {}
 
 
@@ -204,6 +196,48 @@ class State:
                     f"{new!r}",
                     remedy=f"Set {name} back to {old!r}, or start a new domain with a new checkpoint",
                 )
+
+
+class Shard(NamedTuple):
+    """A stored state, which is one of several if a release up to 0.12 wrote it (old_shards.py)."""
+
+    number: int
+    shards: int
+    state: State
+
+
+def with_counts(state: State) -> State:
+    """Returns the state with its co-subscription counts recomputed from the subscriptions."""
+    return replace(state, cold=replace(state.cold, counts=counts_of(state.cold.subscriptions.values())))
+
+
+def counts_of(subscriptions: Iterable[Subscription]) -> Counts:
+    """Counts the subscriptions that include each pair of topics (see groups.py). Ended subscriptions have no topics."""
+    rows: dict[int, dict[int, int]] = {}
+    for one in subscriptions:
+        if len(one.topics) < 2:
+            continue
+        for topic in one.topics:
+            row = rows.setdefault(topic, {})
+            for peer in one.topics:
+                row[peer] = row.get(peer, 0) + 1
+    for topic, row in rows.items():
+        del row[topic]
+    return rows
+
+
+def split(state: State, partitions: int) -> State:
+    """Splits the stamps partitions into a multiple of their number.
+
+    Each new partition continues the digest chain of the partition that held its topics.
+    """
+    config = state.cold.config
+    assert not partitions % config.stamps_partitions, "a split must multiply the number of partitions"
+    if partitions == config.stamps_partitions:
+        return state
+    digests = {part: state.hot.digests[part % config.stamps_partitions] for part in range(partitions)}
+    cold = replace(state.cold, config=replace(config, stamps_partitions=partitions))
+    return State(hot=replace(state.hot, digests=digests), cold=cold)
 
 
 def encode_hot(hot: Hot) -> bytes:
@@ -250,7 +284,7 @@ def decode_hot(data: bytes, max_units: int = MAX_STATE_UNITS) -> Hot:
 def encode_cold(cold: Cold) -> bytes:
     """Serializes the cold state."""
     header = {
-        "config": {name: getattr(cold.config, name) for name in EngineConfig.__dataclass_fields__},
+        "config": _stored_config(cold.config),
         "kafka_topics": cold.kafka_topics,
         "retired": [
             [rank, [[part, *offsets] for part, offsets in sorted(lost.items())]]
@@ -261,6 +295,20 @@ def encode_cold(cold: Cold) -> bytes:
         "subscriptions": [[id_, *cold.subscriptions[id_]] for id_ in cold.ids],
     }
     return pack(_COLD_MAGIC, VERSION, header, {"counts": _flat(cold.counts).reshape(-1)})
+
+
+def _stored_config(config: EngineConfig) -> dict[str, object]:
+    return {
+        "domain": config.domain,
+        "identity": config.identity,
+        "incarnation": config.incarnation,
+        "stamps_partitions": config.stamps_partitions,
+        "shards": 1,
+        "shard": 0,
+        "min_subscriptions": config.min_subscriptions,
+        "topic_by": config.topic_by,
+        "keyframe_every": config.keyframe_every,
+    }
 
 
 def _flat(counts: Counts) -> Ints:
@@ -288,10 +336,27 @@ def _rows(flat: Ints) -> dict[int, dict[int, int]]:
 
 def decode_cold(data: bytes, max_units: int = MAX_STATE_UNITS) -> Cold:
     """Reverses `encode_cold`. Raises StateError like `decode_hot`."""
+    cold, shard, shards = _decode_cold(data, max_units)
+    with readable("cold state"):
+        if (shard, shards) != (0, 1):
+            raise ValueError(f"it is only shard {shard} of {shards}")
+    return cold
+
+
+def decode_shard(hot: bytes, cold: bytes, max_units: int = MAX_STATE_UNITS) -> Shard:
+    """Decodes a state that may be one of several. Raises StateError like `decode_hot`."""
+    decoded, shard, shards = _decode_cold(cold, max_units)
+    return Shard(shard, shards, State(hot=decode_hot(hot, max_units), cold=decoded))
+
+
+def _decode_cold(data: bytes, max_units: int) -> tuple[Cold, int, int]:
+    """Returns the cold state, the number of its shard and the number of shards."""
     header, arrays = unpack(_COLD_MAGIC, VERSION, data, "cold state", _COLD_FIELDS, max_units)
     with readable("cold state"):
-        return Cold(
-            config=EngineConfig(**header["config"]),
+        config = dict(header["config"])
+        shard, shards = number(config.pop("shard")), number(config.pop("shards"))
+        cold = Cold(
+            config=EngineConfig(**config),
             kafka_topics=tuple(KafkaTopic(text(name), text(topic_id)) for name, topic_id in header["kafka_topics"]),
             retired={
                 number(rank): {number(part): (number(first), number(end)) for part, first, end in lost}
@@ -302,6 +367,7 @@ def decode_cold(data: bytes, max_units: int = MAX_STATE_UNITS) -> Cold:
             subscriptions=dict(map(_subscription, header["subscriptions"])),
             counts=_rows(arrays["counts"].reshape(-1, 3)),
         )
+    return cold, shard, shards
 
 
 def _subscription(row: Sequence[Any]) -> tuple[str, Subscription]:

@@ -9,7 +9,8 @@ from dataclasses import fields
 import numpy as np
 
 from totalorder.errors import StateError
-from totalorder.sequencer.state import Cold, EngineConfig, Hot, State, Subscription
+from totalorder.sequencer.old_shards import merge
+from totalorder.sequencer.state import Cold, EngineConfig, Hot, Shard, State, Subscription
 from totalorder.sequencer.wire.arrays import Ints
 from totalorder.sequencer.wire.limits import (
     MAX_COUNT,
@@ -26,44 +27,38 @@ from totalorder.sequencer.wire.limits import (
 from totalorder.sequencer.wire.names import valid_id, valid_nonce, valid_topic
 from totalorder.sequencer.wire.stamps import DIGEST_BYTES
 
-_OWN = ("digests", "owed", "rekey", "opening")
-"""The hot state fields that differ between shards."""
 _MAX_EXPIRY_MS = MAX_TIME_MS + MAX_LEASE_S * 1000
 
 
-def require_sound(states: Sequence[State], domain: str, batch: int, name: str) -> None:
-    """Raises StateError unless these are valid states of all the domain's shards after the batch.
+def sound_state(shards: Sequence[Shard], domain: str, batch: int, name: str) -> State:
+    """Returns the domain's state after the batch from its stored form. Raises StateError if that is invalid.
 
-    `name` identifies the states in the message. The co-subscription counts are not checked.
+    `name` identifies the state in the message. The co-subscription counts are not checked.
     """
-    first = states[0]
     try:
-        _check_cold(first.cold)
-        for shard, state in enumerate(states):
-            _check_config(state.cold.config, first.cold.config, shard, len(states), domain)
-            _check_hot(state.hot, first.cold, state.cold.config, batch)
-            _check_common(state, first)
+        _check_config(shards[0].state.cold.config)
+        _check_cold(shards[0].state.cold)
+        state = merge(shards)
+        _require(state.cold.config.domain == domain, "wrong domain")
+        _check_hot(state.hot, state.cold, batch)
     except ValueError as error:
         raise StateError(
             f"Invalid sequencer state in {name}: {error}",
             remedy="Check for another writer to the domain's topics, and revoke its access",
         ) from None
+    return state
 
 
 def check_state(state: State, batch: int) -> None:
-    """Raises ValueError unless this is a valid state of one shard after the batch."""
-    config = state.cold.config
+    """Raises ValueError unless this is a valid state after the batch."""
+    _check_config(state.cold.config)
     _check_cold(state.cold)
-    _check_config(config, config, config.shard, config.shards, config.domain)
-    _check_hot(state.hot, state.cold, config, batch)
+    _check_hot(state.hot, state.cold, batch)
 
 
-def _check_config(config: EngineConfig, first: EngineConfig, shard: int, shards: int, domain: str) -> None:
-    _require((config.domain, config.shard, config.shards) == (domain, shard, shards), "wrong domain or shard")
+def _check_config(config: EngineConfig) -> None:
     for field in fields(EngineConfig):
         _require(type(getattr(config, field.name)) is field.type, f"{field.name} has the wrong type")
-        same = field.name == "shard" or getattr(config, field.name) == getattr(first, field.name)
-        _require(same, f"shards have different {field.name}")
 
 
 def _check_cold(cold: Cold) -> None:
@@ -105,7 +100,7 @@ def _check_subscription(one: Subscription, topics: int) -> None:
     _require(1 <= one.g <= MAX_COUNT, "a subscription's position is out of range")
 
 
-def _check_hot(hot: Hot, cold: Cold, config: EngineConfig, batch: int) -> None:
+def _check_hot(hot: Hot, cold: Cold, batch: int) -> None:
     _require(hot.batch == batch, f"it belongs to batch {hot.batch} instead of batch {batch}")
     _require(hot.control_g <= hot.g <= MAX_COUNT, "positions are out of range")
     _require(len(hot.clocks) == len(cold.topics), "each topic needs exactly one clock")
@@ -114,9 +109,10 @@ def _check_hot(hot: Hot, cold: Cold, config: EngineConfig, batch: int) -> None:
     _require(_are_within(hot.next_offsets, MAX_COUNT), "an offset is out of range")
     _require(bool(((hot.clocks > 0) == (hot.last_g > 0)).all()), "a topic's clock and last position disagree")
     _check_renewed(hot, cold)
-    _require(hot.digests.keys() == set(config.own_partitions()), "each stamps partition needs exactly one digest")
+    partitions = set(range(cold.config.stamps_partitions))
+    _require(hot.digests.keys() == partitions, "each stamps partition needs exactly one digest")
     _require(all(len(digest) == 2 * DIGEST_BYTES for digest in hot.digests.values()), "a digest has the wrong length")
-    _check_pending(hot, cold, config)
+    _check_pending(hot, cold)
 
 
 def _check_renewed(hot: Hot, cold: Cold) -> None:
@@ -125,32 +121,11 @@ def _check_renewed(hot: Hot, cold: Cold) -> None:
     _require(bool((np.diff(number) > 0).all()) and _are_within(expires_ms, _MAX_EXPIRY_MS), "invalid renewals")
 
 
-def _check_pending(hot: Hot, cold: Cold, config: EngineConfig) -> None:
-    """Checks the pending entries and keyframes, which belong in the shard that stamps the topic."""
-    own = {*hot.owed, *hot.rekey, *hot.opening}
+def _check_pending(hot: Hot, cold: Cold) -> None:
+    pending = {*hot.owed, *hot.rekey, *hot.opening}
     topics = len(cold.topics)
-    _require(all(topic < topics for topic in own), "an unknown topic has pending entries")
+    _require(all(topic < topics for topic in pending), "an unknown topic has pending entries")
     _require(all(peer < topics for peers in hot.owed.values() for peer in peers), "a pending entry's topic is unknown")
-    mine = (cold.partition_of[topic] % config.shards == config.shard for topic in own)
-    _require(all(mine), "a topic has pending entries in the wrong shard")
-
-
-def _check_common(state: State, first: State) -> None:
-    """Checks that the shared fields are equal in all shards."""
-    for field in fields(Hot):
-        if field.name not in _OWN:
-            _require(_are_equal(getattr(state.hot, field.name), getattr(first.hot, field.name)), "shards disagree")
-    for field in fields(Cold):
-        if field.name not in ("config", "counts"):
-            _require(getattr(state.cold, field.name) == getattr(first.cold, field.name), "shards disagree")
-
-
-def _are_equal(one: object, other: object) -> bool:
-    if isinstance(one, tuple) and isinstance(other, tuple):
-        return len(one) == len(other) and all(map(_are_equal, one, other))
-    if isinstance(one, np.ndarray) and isinstance(other, np.ndarray):
-        return np.array_equal(one, other)
-    return one == other
 
 
 def _are_within(column: Ints, maximum: int) -> bool:

@@ -26,7 +26,7 @@ from pydantic_settings import (
 from totalorder.common.user_input import expand_home, expand_locations
 from totalorder.errors import SettingsError
 from totalorder.kafka.topic_names import is_topic_name
-from totalorder.sequencer.wire.limits import MAX_SHARDS, MAX_STAMPS_PARTITIONS
+from totalorder.sequencer.wire.limits import MAX_STAMPS_PARTITIONS
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.settings.config_file import CLIENT_TABLES, leaves, read_tables, too_deep
 from totalorder.settings.starting_offsets import parse_starting_offsets
@@ -121,10 +121,7 @@ class Settings(BaseSettings):
     model_config = SettingsConfigDict(
         env_prefix=ENV_PREFIX, env_nested_delimiter="__", extra="forbid", frozen=True, validate_default=True
     )
-    when_unset: ClassVar[Mapping[str, str]] = {
-        "max_events_per_batch": "chosen per batch",
-        "reading_tasks": "chosen per batch",
-    }
+    when_unset: ClassVar[Mapping[str, str]] = {"max_events_per_batch": "chosen per batch"}
     """The settings that act differently when unset than when set to their field's default. Help shows these texts."""
 
     domain: str = "totalorder"
@@ -147,9 +144,6 @@ class Settings(BaseSettings):
     min_subscriptions: int = Field(default=1, ge=1, le=2)
     """How many subscriptions must contain two topics for the job to order them relative to each other. With 2, stamps
     are smaller, but subscribers agree only pairwise, not on a single order."""
-    shards: int = Field(default=1, ge=1, le=MAX_SHARDS)
-    """The number of shards that compute stamps in parallel, at most `stamps_partitions`. To change it for an existing
-    domain, use `totalorder reshard`."""
     stamps_partitions: int = Field(default=4, ge=1, le=MAX_STAMPS_PARTITIONS)
     """The number of partitions of the stamps topic. To increase it for an existing domain, use `totalorder reshard`."""
     keyframe_every: int = Field(default=1024, ge=1)
@@ -174,11 +168,8 @@ class Settings(BaseSettings):
     """What to do when retention removes events before they are stamped. "fail" stops the job. "record" continues and
     gives the loss a place in the order, so that every subscriber is notified."""
     max_events_per_batch: int = Field(default=100_000, ge=1, le=10_000_000)
-    """The approximate maximum number of events in a micro-batch. If it is not set, a batch may take 100,000 for each
-    shard, or what the job stamps in two `trigger_ms` or 4 s if that is more, up to 1,000,000 events."""
-    reading_tasks: int = Field(default=1, ge=1, le=256)
-    """How many Spark tasks read a batch of 20,000 events or more from Kafka. More than one adds a shuffle. If it is not
-    set and the executors have at least three cores, a batch gets a task per 20,000 events, and at most one per core."""
+    """The approximate maximum number of events in a micro-batch. If it is not set, a batch may take 100,000, or
+    what the job stamps in two `trigger_ms` or 4 s if that is more, up to 1,000,000 events."""
     look_ms: float = Field(default=5.0, ge=1, le=10_000)
     """The minimum interval between offset samples. A sample reads the end offsets of all partitions, and the events
     between two samples form a slice of the order. The job samples less often if the domain is idle or if sampling would
@@ -335,8 +326,6 @@ class Settings(BaseSettings):
             raise ValueError(f"topics: {mine[0]} is an internal topic of the domain and cannot be an event topic")
         if unknown := [name for name in self.topic_order if not (self.selects(name) or self.matches(name))]:
             raise ValueError(f"topic_order: {unknown[0]} is not one of the event topics")
-        if self.shards > self.stamps_partitions:
-            raise ValueError(f"shards ({self.shards}) cannot be more than stamps_partitions ({self.stamps_partitions})")
         return self
 
     @property

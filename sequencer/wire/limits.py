@@ -12,7 +12,6 @@ MAX_TOPICS_PER_DOMAIN = 1_000_000
 MAX_SUBSCRIPTIONS = 2_000_000
 MAX_LEASE_S = 10 * 365 * 86_400
 MAX_STAMPS_PARTITIONS = 1_024
-MAX_SHARDS = 256
 MAX_PART_BYTES = 600_000
 """The size of one part of a stamps record, unless a single stamp needs more. Kafka's default limit is 1,048,588."""
 MAX_ROW_BYTES = 16_000_000
@@ -43,7 +42,7 @@ MAX_BATCH_BYTES = 2_000_000_000
 This is 35 million stamps, or 100,000 (the default max_events_per_batch) with an entry for each of 1,200 topics.
 """
 MAX_STATE_BYTES = (1 << 31) - 1
-"""The size of a shard's state, which Spark stores as one value, and the total size of a snapshot's compressed parts."""
+"""The size of the state, which Spark stores as one value, and the total size of a snapshot's compressed parts."""
 MAX_STATE_UNITS = 60_000_000
 """The number of JSON values in a state's header: enough for 2,000,000 subscriptions with ten topics each."""
 MAX_COUNT = (1 << 62) - 1

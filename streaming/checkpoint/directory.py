@@ -18,7 +18,7 @@ RECORD = "domain.json"
 QUERY = "query"
 LOG_ENDS = "log-ends.json"
 SEED = "seed"
-"""The prefix of the files with a recovered checkpoint's initial states: `seed-<shard>`, encoded in base64."""
+"""The prefix of the file with a recovered checkpoint's initial state: `seed-0`, encoded in base64."""
 _REMEDY = "Restore the checkpoint from a backup, or rebuild it with `totalorder recover`"
 _OPERATOR = f"{QUERY}/state/0/_metadata/v2"
 _SOURCE_PREFIXES = {"v1": "", "v2": "0:"}
@@ -83,18 +83,20 @@ def settle(store: FileStore, query: str) -> None:
             store.write(name, settled)
 
 
-def read_seeds(store: FileStore, record: DomainRecord, where: str) -> tuple[bytes, ...]:
-    """Returns each shard's initial state for the first batch of a recovered checkpoint.
+def read_seed(store: FileStore, record: DomainRecord, where: str) -> bytes | None:
+    """Returns the initial state for the first batch of a recovered checkpoint.
 
-    The result is empty if that batch is committed or the checkpoint was not recovered. Raises StateError if a state is
+    The result is None if that batch is committed or the checkpoint was not recovered. Raises StateError if the state is
     missing or damaged.
     """
     if record.recovered is None or newest_batch(store, "commits") >= 0:
-        return ()
-    return tuple(_seed(store, shard, digest, where) for shard, digest in enumerate(record.recovered.seeds))
+        return None
+    assert record.old_shards == 1, "old shards must be merged before the query starts"
+    return seed_file(store, 0, record.recovered.seeds[0], where)
 
 
-def _seed(store: FileStore, shard: int, digest: str, where: str) -> bytes:
+def seed_file(store: FileStore, shard: int, digest: str, where: str) -> bytes:
+    """Returns the content of an initial state file. Raises StateError if it is missing or does not match the digest."""
     text = _text(store, f"{SEED}-{shard}", where)
     with contextlib.suppress(ValueError):
         if text is not None and seed_digest(data := base64.b64decode(text, validate=True)) == digest:
@@ -105,9 +107,9 @@ def _seed(store: FileStore, shard: int, digest: str, where: str) -> bytes:
     )
 
 
-def write_seed(store: FileStore, shard: int, data: bytes) -> None:
-    """Writes a shard's initial state for `read_seeds`."""
-    store.write(f"{SEED}-{shard}", base64.b64encode(data).decode())
+def write_seed(store: FileStore, data: bytes) -> None:
+    """Writes the initial state for `read_seed`."""
+    store.write(f"{SEED}-0", base64.b64encode(data).decode())
 
 
 def seed_digest(data: bytes) -> str:

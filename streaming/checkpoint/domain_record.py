@@ -21,8 +21,9 @@ CONTROL = 0
 """The number of the control topic. Event topics are numbered from 1."""
 _FIELDS = {"version", "identity", "incarnation", "fixed", "own_ids", "topics", "orders", "claim"}
 _OPTIONAL_FIELDS = {"recovered", "lost", "operator", "damaged"}
-FIXED = ("domain", "stamps_partitions", "shards", "min_subscriptions", "topic_by", "keyframe_every")
+FIXED = ("domain", "stamps_partitions", "min_subscriptions", "topic_by", "keyframe_every")
 """The settings that cannot change for the life of a checkpoint."""
+_STORED_FIXED = (*FIXED[:2], "shards", *FIXED[2:])
 TopicState = Literal["read", "gone", "retired"]
 Operator = Literal["transformWithState", "applyInPandasWithState"]
 ACCEPT_LOSS = (
@@ -68,7 +69,7 @@ class RecoveryPoint:
     Attributes:
         batch: The domain's last batch before the recovery.
         begin: The offsets at which the next batch starts.
-        seeds: The digest of each shard's initial state file.
+        seeds: The digest of the initial state file. There is one for each of the record's `old_shards`.
     """
 
     batch: int
@@ -105,6 +106,7 @@ class DomainRecord:
         recovered: The starting point, if the checkpoint took over an existing domain.
         operator: Spark's stateful operator, which cannot change after the first batch.
         damaged: The offset ranges that a repair has accepted as lost before batches had passed them.
+        old_shards: The number of shards among which a release up to 0.12 divided the state, until they are merged.
     """
 
     identity: str
@@ -117,6 +119,7 @@ class DomainRecord:
     recovered: RecoveryPoint | None = None
     operator: Operator = "transformWithState"
     damaged: tuple[Damage, ...] = ()
+    old_shards: int = 1
 
     @classmethod
     def begin(cls, settings: Settings, *, topics: Iterable[EventTopic], own_ids: Mapping[str, str]) -> Self:
@@ -157,8 +160,8 @@ class DomainRecord:
         return self if self.orders[-1] == topic_order else replace(self, orders=(*self.orders, topic_order))
 
     def engine_config(self) -> EngineConfig:
-        """The engine's configuration, for shard 0."""
-        return EngineConfig(identity=self.identity, incarnation=self.incarnation, shard=0, **self.fixed)
+        """The engine's configuration."""
+        return EngineConfig(identity=self.identity, incarnation=self.incarnation, **self.fixed)
 
     @property
     def topic_ids(self) -> dict[str, str]:
@@ -215,11 +218,12 @@ class DomainRecord:
 
     def encode(self) -> str:
         """Returns the record as JSON text."""
+        fixed = {**self.fixed, "shards": self.old_shards}
         content: dict[str, Any] = {
             "version": VERSION,
             "identity": self.identity,
             "incarnation": self.incarnation,
-            "fixed": dict(self.fixed),
+            "fixed": {name: fixed[name] for name in _STORED_FIXED},
             "own_ids": dict(sorted(self.own_ids.items())),
             "topics": [
                 [topic.name, topic.topic_id, sorted(topic.starts.items()), topic.state] for topic in self.topics
@@ -262,10 +266,13 @@ class DomainRecord:
                     recovered=RecoveryPoint.decode(content["recovered"], where) if "recovered" in content else None,
                     operator=content.get("operator", cls.operator),
                     damaged=tuple(_damage(*each) for each in content.get("damaged", ())),
+                    old_shards=int(content["fixed"]["shards"]),
                 )
                 if record.operator not in get_args(Operator):
                     raise ValueError(f"unknown operator {record.operator!r}")
                 record.engine_config()  # Validates the fixed settings.
+                if not 1 <= record.old_shards <= record.fixed["stamps_partitions"]:
+                    raise ValueError(f"invalid number of shards: {record.old_shards}")
                 return record
         except (ValueError, KeyError, TypeError, AttributeError, OverflowError, RecursionError) as error:
             raise StateError(

@@ -1,7 +1,7 @@
 """The driver's role in snapshots: it requests them periodically, marks them complete and deletes older ones.
 
 The driver requests a snapshot by writing the checkpoint's claim to the control topic again. In the batch that reads
-the claim, every shard writes its resulting state along with its stamps. Once Spark has committed that batch, the whole
+the claim, the query writes its resulting state along with the stamps. Once Spark has committed that batch, the whole
 snapshot is in Kafka. The driver then writes a mark, which adds the information that only the driver has, and deletes
 the earlier records of `<domain>.state`. If the job is killed before that, the previous snapshot remains usable.
 """
@@ -134,7 +134,6 @@ class Snapshots:
             domain=settings.domain,
             incarnation=record.incarnation,
             batch=written.figures["batch"],
-            shards=settings.shards,
             cut=end.cut,
             ends=offsets_at(record, end),
             starts=record.starts,

@@ -59,16 +59,15 @@ def _range(topic: str, topic_id: str, partition: int, begin: int, end: int, slic
 
 
 class InitialState(NamedTuple):
-    """The encoded hot and cold state that a shard starts with after a recovery."""
+    """The encoded hot and cold state that the query starts with after a recovery."""
 
-    shard: int
     hot: bytes
     cold: bytes
 
 
 def encode_seed(seed: InitialState) -> bytes:
     """Encodes an initial state as a row."""
-    return _SEED_HEAD.pack(_SEED, seed.shard, len(seed.hot)) + seed.hot + seed.cold
+    return _SEED_HEAD.pack(_SEED, 0, len(seed.hot)) + seed.hot + seed.cold
 
 
 def seed_in(data: bytes) -> InitialState | None:
@@ -77,10 +76,10 @@ def seed_in(data: bytes) -> InitialState | None:
         return None
     size = len(data) - _SEED_HEAD.size
     if size >= 0:
-        _, shard, hot = _SEED_HEAD.unpack_from(data)
+        _, _, hot = _SEED_HEAD.unpack_from(data)
         if hot <= size:
             middle = _SEED_HEAD.size + hot
-            return InitialState(shard, data[_SEED_HEAD.size : middle], data[middle:])
+            return InitialState(data[_SEED_HEAD.size : middle], data[middle:])
     raise StateError("Initial state of a recovered checkpoint is truncated", remedy="Run `totalorder recover` again")
 
 

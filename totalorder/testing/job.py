@@ -33,7 +33,6 @@ class DomainSettings:
 
     name: str = "d"
     stamps_partitions: int = 2
-    shards: int = 1
     min_subscriptions: int = 1
     topic_by: str = "topic"
     keyframe_every: int = 4
@@ -52,7 +51,7 @@ class SimJob:
     incarnation: int = 1
     identity: str = "simulated"
     """The identity of the checkpoint."""
-    states: list[State] = field(default_factory=list)
+    state: State = field(init=False)
     offsets: dict[Partition, int] = field(default_factory=dict)
     starts: dict[Source, int] = field(default_factory=dict)
     """The start offsets of event partitions whose first records expired before they were read."""
@@ -68,22 +67,20 @@ class SimJob:
         self.kafka.ids.setdefault(self.names.slices, f"{self.names.slices}-1")
         self.kafka.create(self.names.slices, 1)
 
-        self.states = [initial_state(self.config(shard)) for shard in range(self.domain.shards)]
+        self.state = initial_state(self.config())
         self._encoder = CutEncoder(key_every=KEY_EVERY)
         self._sampler: SimSampler | None = None
         self._layout: Layout | None = None
         self._unstamped: list[Slice] = []
         self._cuts = 0
 
-    def config(self, shard: int) -> EngineConfig:
-        """Return the fixed configuration of a shard."""
+    def config(self) -> EngineConfig:
+        """Return the engine's fixed configuration."""
         return EngineConfig(
             domain=self.domain.name,
             identity=self.identity,
             incarnation=self.incarnation,
             stamps_partitions=self.domain.stamps_partitions,
-            shards=self.domain.shards,
-            shard=shard,
             min_subscriptions=self.domain.min_subscriptions,
             topic_by=self.domain.topic_by,
             keyframe_every=self.domain.keyframe_every,
@@ -137,11 +134,11 @@ class SimJob:
         self._send_cut(self._encoded(cut))
 
         batch = Batch.of(cut.time_ms, self._rows(cut), cut=cut.number, topic_order=cut.topic_order, by_slice=True)
-        results = [step(state, batch, self.starts) for state in self.states]
-        for stream in (stream for _, effects in results for stream in self._streams(effects)):
+        state, effects = step(self.state, batch, self.starts)
+        for stream in self._streams(effects):
             for partition, key, value, headers in stream:
                 self.kafka.append(partition, key=key, value=value, headers=headers, timestamp_ms=cut.time_ms)
-        self.states = [state for state, _ in results]
+        self.state = state
         return True
 
     def _take_cut(self) -> Cut:

@@ -152,7 +152,6 @@ class Copy:
             domain=self._settings.domain,
             incarnation=state.cold.config.incarnation,
             batch=journal.batch,
-            shards=1,
             cut=journal.batch,
             ends=self._next_offsets(),
             starts={source: offset for source, offset in self._record.starts.items() if offset},

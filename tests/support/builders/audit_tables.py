@@ -9,7 +9,7 @@ from itertools import pairwise
 from typing import Any
 
 import pyarrow as pa
-from builders.engine_input import BATCH_MS, DOMAIN, KAFKA_PARTITIONS, configs
+from builders.engine_input import BATCH_MS, DOMAIN, KAFKA_PARTITIONS, engine_config
 from models.reference import (
     Change,
     Event,
@@ -106,7 +106,7 @@ def honest_world(items: Sequence[Item], *, m: int = 1, seed: int = 0, batch_size
     batches = [
         _rows(requests, items, range(at, min(at + batch_size, len(items)))) for at in range(0, len(items), batch_size)
     ]
-    state, effects = initial_state(configs(m=m)[0]), []
+    state, effects = initial_state(engine_config(m=m)), []
     for number, rows in enumerate(batches, 1):
         state, done = step(state, Batch.of(BATCH_MS, rows, cut=number), {})
         effects.append(done)

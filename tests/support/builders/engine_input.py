@@ -83,32 +83,26 @@ def _skip(loss: Loss, offsets: dict[object, int], topic_id: str) -> bytes:
     )
 
 
-def configs(*, shards: int = 1, partitions: int = 4, m: int = 1, keyframe_every: int = 3) -> list[EngineConfig]:
-    """One config for each shard of a small keyed domain."""
-    return [
-        EngineConfig(
-            domain=DOMAIN,
-            identity="test",
-            stamps_partitions=partitions,
-            shards=shards,
-            shard=shard,
-            min_subscriptions=m,
-            topic_by="key",
-            keyframe_every=keyframe_every,
-        )
-        for shard in range(shards)
-    ]
+def engine_config(*, partitions: int = 4, m: int = 1, keyframe_every: int = 3) -> EngineConfig:
+    """The configuration of a small keyed domain."""
+    return EngineConfig(
+        domain=DOMAIN,
+        identity="test",
+        stamps_partitions=partitions,
+        min_subscriptions=m,
+        topic_by="key",
+        keyframe_every=keyframe_every,
+    )
 
 
-def run(batches: Sequence[Sequence[Row]], shard_configs: Sequence[EngineConfig]) -> tuple[list[State], list[Effects]]:
-    """Runs every shard over the batches; returns the last states and all effects, batch by batch, shard by shard."""
-    states = [initial_state(config) for config in shard_configs]
+def run(batches: Sequence[Sequence[Row]], config: EngineConfig) -> tuple[State, list[Effects]]:
+    """Runs the engine over the batches. Returns the last state and each batch's effects."""
+    state = initial_state(config)
     effects = []
     for rows in batches:
-        for shard in range(len(states)):
-            states[shard], done = step(states[shard], Batch.of(BATCH_MS, rows), {})
-            effects.append(done)
-    return states, effects
+        state, done = step(state, Batch.of(BATCH_MS, rows), {})
+        effects.append(done)
+    return state, effects
 
 
 def full_stamps(stamped: Iterable[StampedBatch], *, undelta: bool = True) -> list[ReferenceStamp]:

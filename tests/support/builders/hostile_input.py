@@ -21,13 +21,12 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 from builders import record_batches
-from builders.engine_input import configs, rows_of, run
+from builders.engine_input import engine_config, rows_of, run
 from models.reference import change, events
 
 from totalorder.config import make_settings
 from totalorder.errors import Error, WireError
 from totalorder.kafka.transport import Record
-from totalorder.sequencer.shards import of_shards, with_counts
 from totalorder.sequencer.snapshot import (
     SnapshotAssembler,
     SnapshotMark,
@@ -36,7 +35,7 @@ from totalorder.sequencer.snapshot import (
     encode_mark,
     encode_parts,
 )
-from totalorder.sequencer.state import decode_cold, decode_hot, encode_cold, encode_hot
+from totalorder.sequencer.state import decode_cold, decode_hot, encode_cold, encode_hot, with_counts
 from totalorder.sequencer.wire.control import (
     BadRequest,
     Grant,
@@ -232,7 +231,7 @@ def _unframed(value: bytes) -> tuple[bytes, bytes]:
 
 
 _ITEMS = [change("r", "TX"), change("s", ["T", "été"]), *events("TXTTX"), change("r", "X"), *events(["été", "T"])]
-(_STATE,), _EFFECTS = run([rows_of(_ITEMS)], configs())
+_STATE, _EFFECTS = run([rows_of(_ITEMS)], engine_config())
 _ANSWERS = [answer for effects in _EFFECTS for answer in effects.answers]
 _GRANTS = [answer for answer in _ANSWERS if isinstance(answer, Grant)]
 _PAIR = SecretKey(id="s", raw=b"p" * 32)
@@ -430,7 +429,6 @@ def _snapshots() -> Iterator[Target]:
         domain="d",
         incarnation=1,
         batch=_STATE.hot.batch,
-        shards=1,
         cut=5,
         ends={Source("d.control", "id-c", 0): 3, **dict.fromkeys(_SOURCES, 7)},
         starts={_SOURCES[0]: 2},
@@ -450,8 +448,7 @@ def _snapshots() -> Iterator[Target]:
     def decode(value: bytes, headers: dict[str, bytes]) -> None:
         assembler = SnapshotAssembler(mark=mark)
         assembler.add(value, headers)
-        for state in of_shards(assembler.snapshot().states, _STATE.cold.config):
-            with_counts(state)
+        with_counts(assembler.snapshot().state)
 
     raw = unzstd(part.value)
     hot, cold = raw[8 : 8 + int.from_bytes(raw[:8], "little")], raw[8 + int.from_bytes(raw[:8], "little") :]

@@ -18,7 +18,7 @@ Control records get offsets 0, 1, 2 … of the control topic. A line may end wit
 import re
 from dataclasses import replace
 
-from builders.engine_input import DOMAIN, configs
+from builders.engine_input import DOMAIN, engine_config
 
 from totalorder.sequencer.batch import Batch, Row
 from totalorder.sequencer.engine import Effects, initial_state, step
@@ -67,7 +67,7 @@ def run_script(script: str) -> str:
 def _config(block: str) -> EngineConfig:
     settings = " ".join(line for line in block.splitlines() if not line.startswith("#"))
     options = {name: int(value) for name, value in re.findall(r"(\w+)=(\d+)", settings)}
-    return replace(configs(**{"partitions": 1, **options})[0], domain=DOMAIN)
+    return replace(engine_config(**{"partitions": 1, **options}), domain=DOMAIN)
 
 
 def _row(line: str, offset: int) -> Row:
