@@ -59,6 +59,8 @@ MAX_CUT_SLICES = 1 << 16
 """The number of slices in a batch: one per offset sample, and one for the records after the last sample."""
 MAX_CUT_ADVANCES = 1_000_000
 """The number of times, over all slices of a cut, that a partition advanced since the previous offset sample."""
+MAX_CUTS_PER_TRIGGER = 64
+"""The number of cuts in one Spark trigger. So many batches can be partly written, or written a second time."""
 MAX_CONTROL_KEYS = 1_000
 """The total number of control keys and public keys in a domain. A snapshot mark stores a fingerprint of each."""
 MAX_KAFKA_TOPIC_CHARS = 249

@@ -1,19 +1,26 @@
-"""Reads the end of the stamps and grants topics, to detect a checkpoint that is older than the job's output."""
+"""Reads the end of the stamps and grants topics, to detect a checkpoint that is older than the job's output.
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
+A trigger writes its batches in order, and every new attempt starts again with the first. So a partition's last records
+can be duplicates of any batch of the newest trigger, and its newest batch is found only by reading back to an earlier
+trigger. The batches of one trigger have the same time.
+"""
+
+from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass, field, replace
-from typing import Any, Self
+from typing import Self
 
 from totalorder.config import Settings
 from totalorder.errors import StateError, WireError
-from totalorder.kafka.log.reader import LogReader
+from totalorder.kafka.log.reader import LogReader, Ranges
+from totalorder.kafka.topic_ids import NamedPartition
+from totalorder.kafka.transport import Record, headers_of
 from totalorder.sequencer.wire.control import Answer, decode_answer
-from totalorder.sequencer.wire.stamps import Source, StampedBatch
-from totalorder.sequencer.wire.stamps_codec import decode_part
+from totalorder.sequencer.wire.limits import MAX_CUTS_PER_TRIGGER
+from totalorder.sequencer.wire.stamps import Source
+from totalorder.sequencer.wire.stamps_codec import decode_heading, decode_part
 
-_LOOK_BACK = 4
-"""How many records to read from the end of each partition. The sink writes at least once, so the last record can be a
-duplicate from an older batch."""
+_FIRST_LOOK_BACK = 4
+"""How many offsets to read first from the end of each partition. Each further read takes twice as many."""
 _OLD = (
     "Possible causes: state was lost, the checkpoint is an old copy, the keys in control_key_file changed after that "
     "batch ran, compaction removed its records (raise min.compaction.lag.ms), or another sequencer writes to this "
@@ -30,6 +37,12 @@ class Tail:
     digest: str
     g: int | None = field(default=None, compare=False)
     cut: int = field(default=0, compare=False)
+    version: int = field(default=5, compare=False)
+
+    def is_before_trigger_of(self, other: Self) -> bool:
+        """Returns whether this batch belongs to an earlier trigger than `other`."""
+        distance = other.batch - self.batch
+        return distance >= MAX_CUTS_PER_TRIGGER or (distance > 0 and self.time_ms != other.time_ms)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -40,7 +53,7 @@ class OutputTail:
         tails: The newest batch in each stamps partition.
         next_offsets: The next offset of each event partition that the newest stamped batches advanced.
         answered: The batch number and the control offset of the newest response to a control record.
-        answers: The last few responses.
+        answers: The last responses, which include all of an unfinished trigger.
     """
 
     tails: Mapping[int, Tail] = field(default_factory=dict)
@@ -60,7 +73,7 @@ class OutputTail:
 
     @property
     def newest(self) -> int:
-        """The newest batch that wrote anything, or 0. A batch writes its responses before its stamps."""
+        """The newest batch that wrote anything, or 0."""
         return max(self.stamped.batch if self.stamped else 0, self.answered[0])
 
     def is_past(self, offsets: Mapping[Source, int], starts: Mapping[Source, int], control: Source) -> bool:
@@ -68,11 +81,12 @@ class OutputTail:
         return self.answers_are_past(offsets, control) or self.stamps_are_past(offsets, starts, control)
 
     def stamps_are_past(self, offsets: Mapping[Source, int], starts: Mapping[Source, int], control: Source) -> bool:
-        """Like `is_past`, but only for the newest stamped batch. Its responses show which control records it read."""
+        """Like `is_past`, but only for stamped batches. Their responses show which control records they read."""
         if any(end > offsets.get(at, starts.get(at, 0)) for at, end in self.next_offsets.items()):
             return True
-        answered_in_it = self.stamped is not None and self.answered[0] == self.stamped.batch
-        return answered_in_it and self.answers_are_past(offsets, control)
+        stamped = self.stamped.batch if self.stamped else 0
+        answered = [self.answered, *((answer.batch, answer.offset) for answer in self.answers)]
+        return any(batch <= stamped and offset >= offsets.get(control, 0) for batch, offset in answered)
 
     def answers_are_past(self, offsets: Mapping[Source, int], control: Source) -> bool:
         """Returns whether a control record at or after `offsets` was answered."""
@@ -93,41 +107,90 @@ def read_written(settings: Settings, partitions: Mapping[str, int] | None = None
         return OutputTail()
     with LogReader.of(settings) as reader:
         ranges = reader.held(counts)
-        last = {source: (max(begin, end - _LOOK_BACK), end) for source, (begin, end) in ranges.items()}
-        found = list(reader.records(last))
-    parts = [_part(settings.domain, record) for record in found if record.topic == topics.stamps]
-    return _written(parts, [record.value or b"" for record in found if record.topic == topics.grants])
+        stamps = _Stamps(settings.domain)
+        of_stamps = {at: bounds for at, bounds in ranges.items() if at.topic == topics.stamps}
+        for record in _backwards(reader, of_stamps, stamps.spans_a_trigger):
+            stamps.add(record)
 
+        of_grants = {at: bounds for at, bounds in ranges.items() if at.topic == topics.grants}
+        answers = _last_answers(reader, of_grants, stamps.finished())
 
-def _part(domain: str, record: Any) -> StampedBatch:
-    part = decode_part(record.value)
-    if (part.domain, part.partition) != (domain, record.partition):
-        raise WireError(
-            f"Stamp in the wrong partition: {record.topic}[{record.partition}] has a stamp for "
-            f"{part.domain}[{part.partition}] at offset {record.offset}",
-            remedy="Find the other client that writes to this topic, and revoke its access",
-        )
-    return part
-
-
-def _written(parts: Sequence[StampedBatch], answers: Iterable[bytes]) -> OutputTail:
-    newest: dict[int, StampedBatch] = {}
-    for part in parts:
-        if part.partition not in newest or part.batch >= newest[part.partition].batch:
-            newest[part.partition] = part
-    next_offsets: dict[Source, int] = {}
-    for part in parts:
-        next_offsets |= {source: max(end, next_offsets.get(source, 0)) for source, end in part.next_offsets.items()}
-    answered = [decode_answer(value) for value in answers]
     return OutputTail(
-        tails={
-            partition: Tail(batch=part.batch, time_ms=part.time_ms, digest=part.digest, g=part.g, cut=part.cut)
-            for partition, part in newest.items()
-        },
-        next_offsets=next_offsets,
-        answered=max(((answer.batch, answer.offset) for answer in answered if answer.offset >= 0), default=(0, -1)),
-        answers=tuple(answered),
+        tails={partition: _newest(found) for partition, found in stamps.found.items()},
+        next_offsets=stamps.next_offsets,
+        answered=max(((answer.batch, answer.offset) for answer in answers if answer.offset >= 0), default=(0, -1)),
+        answers=answers,
     )
+
+
+def _backwards(reader: LogReader, ranges: Ranges, is_enough: Callable[[NamedPartition], bool]) -> Iterator[Record]:
+    """Yields growing blocks of records from the ends of the ranges, until a partition's records are enough."""
+    size = _FIRST_LOOK_BACK
+    while ranges:
+        blocks = {at: (max(begin, end - size), end) for at, (begin, end) in ranges.items()}
+        yield from reader.records(blocks, trimmed=True)
+
+        rest = {at: (begin, blocks[at][0]) for at, (begin, _) in ranges.items()}
+        ranges = {at: (begin, end) for at, (begin, end) in rest.items() if begin < end and not is_enough(at)}
+        size *= 2
+
+
+class _Stamps:
+    """What the last records of the stamps partitions contain, apart from their rows."""
+
+    def __init__(self, domain: str) -> None:
+        self._domain = domain
+        self._decoded: set[int] = set()
+        self.found: dict[int, dict[int, Tail]] = {}
+        """The batch of each record, by partition and offset."""
+        self.next_offsets: dict[Source, int] = {}
+
+    def add(self, record: Record) -> None:
+        """Adds a record. Raises WireError if the sequencer cannot have written it."""
+        part = decode_heading(record.value)
+        if (part.domain, part.partition) != (self._domain, record.partition):
+            raise WireError(
+                f"Stamp in the wrong partition: {record.topic}[{record.partition}] has a stamp for "
+                f"{part.domain}[{part.partition}] at offset {record.offset}",
+                remedy="Find the other client that writes to this topic, and revoke its access",
+            )
+        version = 4 if headers_of(record).get("version") == b"4" else 5
+        tail = Tail(batch=part.batch, time_ms=part.time_ms, digest=part.digest, g=part.g, cut=part.cut, version=version)
+        self.found.setdefault(record.partition, {})[record.offset] = tail
+
+        if part.batch not in self._decoded:  # All records of a batch have the same offsets.
+            self._decoded.add(part.batch)
+            for source, end in decode_part(record.value).next_offsets.items():
+                self.next_offsets[source] = max(end, self.next_offsets.get(source, 0))
+
+    def spans_a_trigger(self, at: NamedPartition) -> bool:
+        """Returns whether the partition's records reach back to before its newest trigger."""
+        found = self.found.get(at.partition)
+        return found is not None and found[min(found)].is_before_trigger_of(_newest(found))
+
+    def finished(self) -> int:
+        """Returns the newest batch whose trigger is known to have finished, because another followed it, or 0."""
+        tails = [tail for found in self.found.values() for tail in found.values()]
+        newest = max(tails, key=lambda tail: tail.batch, default=None)
+        return max((tail.batch for tail in tails if newest and tail.is_before_trigger_of(newest)), default=0)
+
+
+def _newest(found: Mapping[int, Tail]) -> Tail:
+    """Returns the last record of the newest batch. `found` has a partition's records by offset."""
+    return found[max(found, key=lambda offset: (found[offset].batch, offset))]
+
+
+def _last_answers(reader: LogReader, ranges: Ranges, finished: int) -> tuple[Answer, ...]:
+    """Returns the last responses in log order. They reach back to the batch `finished`, or over a whole trigger."""
+    found: dict[int, Answer] = {}
+
+    def is_enough(_: NamedPartition) -> bool:
+        newest = max((answer.batch for answer in found.values()), default=0)
+        return bool(found) and found[min(found)].batch <= max(finished, newest - MAX_CUTS_PER_TRIGGER)
+
+    for record in _backwards(reader, ranges, is_enough):
+        found[record.offset] = decode_answer(record.value or b"")
+    return tuple(found[offset] for offset in sorted(found))
 
 
 def require_reached(tails: Mapping[int, Tail], batch: int, where: str) -> None:
