@@ -36,6 +36,7 @@ from totalorder.streaming.checkpoint import runs
 from totalorder.streaming.checkpoint.directory import settle
 from totalorder.streaming.driver.batch_log import BatchLog
 from totalorder.streaming.driver.interim_sampler import InterimSampler
+from totalorder.streaming.driver.old_shards import copy_or_convert, has_old_shards
 from totalorder.streaming.driver.query_runner import QueryRunner, query_checkpoint
 from totalorder.streaming.driver.record_keeper import RecordKeeper
 from totalorder.streaming.driver.snapshots import Snapshots
@@ -251,7 +252,7 @@ class Sequencer:
     def _own_files(self, root: CopyingStore, topics: TopicAdmin) -> FileStore:
         """Returns the checkpoint's files, after taking them over unless the lock alone excludes other drivers."""
         settings, has_runs = self.settings, runs.has_runs(root)
-        if settings.checkpoint_is_local and not has_runs:
+        if settings.checkpoint_is_local and not has_runs and not has_old_shards(root, settings.checkpoint_dir):
             return root
 
         # A driver with wrong settings must fail before it fences one that works.
@@ -263,7 +264,7 @@ class Sequencer:
             if not has_runs and isinstance(root, HadoopStore) and root.scheme == "file" and LOCK in root.names(""):
                 # A driver that was given this directory as a path relies on the lock.
                 stack.enter_context(CheckpointLock(Path(root.path), _FORMER_DRIVER_S))
-            self._run = runs.take_over(root)
+            self._run = runs.take_over(root, partial(copy_or_convert, settings, self._session))
         self._log.info("checkpoint taken over", folder=self._run.folder)
         return self._run
 

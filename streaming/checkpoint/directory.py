@@ -49,10 +49,15 @@ class CheckpointFacts:
     committed_cut: int = 0
 
 
+def read_record(store: FileStore, where: str) -> DomainRecord | None:
+    """Returns the domain record, or None for a new checkpoint. Raises StateError if it is damaged."""
+    text = _text(store, RECORD, where)
+    return None if text is None else DomainRecord.decode(text, f"{where}/{RECORD}")
+
+
 def read_checkpoint(store: FileStore, where: str) -> CheckpointFacts:
     """Reads the domain record and the newest entries of Spark's logs. Raises StateError if any is damaged."""
-    text = _text(store, RECORD, where)
-    record = DomainRecord.decode(text, f"{where}/{RECORD}") if text is not None else None
+    record = read_record(store, where)
     planned, committed = newest_batch(store, "offsets"), newest_batch(store, "commits")
     _check_commit(store, committed, where)
     _, next_offsets = _planned(store, record, committed, where)
@@ -87,7 +92,8 @@ def read_seed(store: FileStore, record: DomainRecord, where: str) -> bytes | Non
     """Returns the initial state for the first batch of a recovered checkpoint.
 
     The result is None if that batch is committed or the checkpoint was not recovered. Raises StateError if the state is
-    missing or damaged.
+    missing or damaged. The first batch is normally empty. After a merge of old shards it can also be the batch that the
+    old query had planned, and it then starts from this state.
     """
     if record.recovered is None or newest_batch(store, "commits") >= 0:
         return None

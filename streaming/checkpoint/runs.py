@@ -14,7 +14,7 @@ only has to list every file whose write has finished.
 
 import re
 import secrets
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 
 from totalorder.errors import StateError
 from totalorder.jobs.storage.files import CopyingStore, FileStore
@@ -92,14 +92,17 @@ def path_of(store: FileStore, root: str) -> str:
     return f"{root.rstrip('/')}/{store.folder}" if isinstance(store, Run) else root
 
 
-def take_over(root: CopyingStore) -> OwnRun:
-    """Fences all earlier runs, and returns a new one with a copy of their checkpoint. Can raise Replaced."""
+def take_over(root: CopyingStore, fill: Callable[[FileStore, Run], None] | None = None) -> OwnRun:
+    """Fences all earlier runs, and returns a new one with a copy of their checkpoint. Can raise Replaced.
+
+    `fill` takes the place of `copy`.
+    """
     number = max((int(name.partition("-")[0]) for name in _names(root, ".started")), default=0) + 1
     run = OwnRun(root, f"{number:010d}-{secrets.token_hex(4)}")
     root.write(f"{run.folder}.started", "")
 
     source = current(root)
-    _copy(source, run)
+    (fill or copy)(source, run)
     root.write(f"{run.folder}.ready", "")
     run.confirm()
 
@@ -114,7 +117,7 @@ def _names(root: FileStore, suffix: str | None = None) -> set[str]:
     return {entry[1] for entry in entries if suffix in (None, entry[2])}
 
 
-def _copy(source: FileStore, run: Run) -> None:
+def copy(source: FileStore, run: Run) -> None:
     """Copies what the next batch needs. The source may still change, so files are listed before those they rely on."""
     committed = newest_batch(source, "commits")
     # A batch is logged after the commit of the previous one, so no later batch has been confirmed.

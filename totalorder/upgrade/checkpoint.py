@@ -12,22 +12,19 @@ from pyspark.sql import SparkSession
 
 from totalorder.config import Settings
 from totalorder.errors import StateError
-from totalorder.jobs.spark.session import apply, query_conf
-from totalorder.jobs.spark.supplied import isolated
 from totalorder.jobs.storage.checkpoint_lock import LOCK
 from totalorder.jobs.storage.files import files_of
 from totalorder.kafka.topic_ids import NamedPartition
 from totalorder.sequencer.batch import Batch, Row
 from totalorder.sequencer.engine import Effects, initial_state, step
-from totalorder.sequencer.shards import of_shards
 from totalorder.sequencer.state import State
-from totalorder.sequencer.state_validation import require_sound
+from totalorder.sequencer.state_validation import sound_state
 from totalorder.sequencer.wire.limits import MAX_CONTROL_BYTES
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.streaming.checkpoint import runs
 from totalorder.streaming.checkpoint.directory import QUERY, RECORD, newest_batch, settle
 from totalorder.streaming.checkpoint.domain_record import UPGRADING, DomainRecord, EventTopic
-from totalorder.streaming.query.shard_keys import shard_keys
+from totalorder.streaming.driver.old_shards import state_values
 from totalorder.streaming.recover import recover
 from totalorder.subscriber.fetch.topic_names import topic_of
 from totalorder.upgrade import formats
@@ -108,28 +105,23 @@ class Checkpoint:
         return formats.old_plan(self._text(f"{QUERY}/offsets/{batch}"), record.topic_ids)
 
     def _state(self, settings: Settings, record: OldRecord, batch: int) -> State:
-        merged = replace(record.config, shards=1)
         values = self.state_values(settings, batch) if batch >= 0 else {}
         if not values:
-            return initial_state(merged)
-        keys = shard_keys(settings.shards)
-        if values.keys() != {*keys, *(~key for key in keys)}:
+            return initial_state(record.config)
+        keys = [key for key in values if key >= 0]
+        if len(keys) != record.shards or values.keys() != {*keys, *(~key for key in keys)}:
             raise StateError(f"Corrupt state: {self._where} lacks the state of a shard", remedy=_RESTORE)
-        states = [formats.old_state(values[key], values[~key], record.topic_ids) for key in keys]
-        require_sound(states, settings.domain, states[0].hot.batch, self._where)
-        states[0].require(record.config)
-        (state,) = of_shards(states, merged)
+        shards = [formats.old_state(values[key], values[~key], record.topic_ids) for key in keys]
+        shards.sort(key=lambda shard: shard.number)
+        state = sound_state(shards, settings.domain, shards[0].state.hot.batch, self._where)
+        state.require(record.config)
         return state
 
     def state_values(self, settings: Settings, batch: int) -> dict[int, bytes]:
         """Returns the values in Spark's state store after a batch, by grouping key."""
         query = f"{self._where}/{QUERY}"
         settle(self._store, query)
-        spark = isolated(self._spark())
-        apply(spark, query_conf(settings))
-        spark.streams.resetTerminated()  # The first use of `streams` starts the coordinator that state stores need.
-        reader = spark.read.format("statestore").option("stateVarName", "part").option("batchId", batch)
-        return {key[0]: bytes(value[0]) for key, value in reader.load(query).select("key", "value").collect()}
+        return state_values(self._spark(), settings, query, batch, "transformWithState")
 
     # --- replacing it -------------------------------------------------------------------------------------------------
 

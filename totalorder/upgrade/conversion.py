@@ -62,7 +62,7 @@ class FinalState:
     """Where the old job stopped.
 
     Attributes:
-        committed: The state in the checkpoint, merged into one shard.
+        committed: The state in the checkpoint.
         state: The state after the batch that the job had planned but not committed. Without one, it is `committed`.
         effects: The output of that batch, which the job may have written partly or not at all.
         ends: The next offset of every event partition and of the control topic after `state`.

@@ -18,7 +18,7 @@ import zstandard
 
 from totalorder.errors import StateError, WireError
 from totalorder.sequencer.packing import pack, readable, unpack
-from totalorder.sequencer.state import EngineConfig, State, decode_cold, decode_hot
+from totalorder.sequencer.state import EngineConfig, Shard, decode_shard
 from totalorder.sequencer.wire.arrays import differences, to_planes
 from totalorder.sequencer.wire.control import Answer, decode_answer
 from totalorder.sequencer.wire.limits import MAX_ANSWER_BYTES, MAX_RAW_PART_BYTES, MAX_STATE_UNITS
@@ -65,6 +65,7 @@ class OldRecord:
 
     config: EngineConfig
     fixed: Mapping[str, Any]
+    shards: int
     starts: Mapping[Source, int]
     topic_ids: TopicIds
 
@@ -73,9 +74,11 @@ class OldRecord:
         """Parses the file's JSON content. Raises StateError if it is damaged."""
         try:
             fixed, ids = dict(content["fixed"]), dict(content["topic_ids"])
+            shards = int(fixed.pop("shards"))
             return cls(
                 config=EngineConfig(identity=content["identity"], incarnation=content["incarnation"], **fixed),
                 fixed=fixed,
+                shards=shards,
                 starts={_source(ids, topic, part): int(offset) for topic, part, offset in content["starts"]},
                 topic_ids=ids,
             )
@@ -97,7 +100,7 @@ def old_plan(text: str, ids: TopicIds) -> tuple[int, dict[Source, int]]:
         return int(json.loads(metadata)["batchTimestampMs"]), ends
 
 
-def old_state(hot: bytes, cold: bytes, ids: TopicIds) -> State:
+def old_state(hot: bytes, cold: bytes, ids: TopicIds) -> Shard:
     """Decodes a shard's two values from the state store. Raises StateError if they are damaged or do not match."""
     if hot[:DIGEST_BYTES] != hashlib.blake2b(cold, digest_size=DIGEST_BYTES).digest():
         raise StateError(
@@ -108,7 +111,7 @@ def old_state(hot: bytes, cold: bytes, ids: TopicIds) -> State:
     header, arrays = unpack(b"TOcs", STATE_VERSION, cold, "cold state", _COLD_FIELDS, MAX_STATE_UNITS)
     with readable("cold state"):
         header |= {"kafka_topics": [[name, ids[name]] for name in header["kafka_topics"]], "retired": []}
-    return State(hot=decode_hot(pack(b"TOhs", 3, *counters)), cold=decode_cold(pack(b"TOcs", 3, header, arrays)))
+    return decode_shard(pack(b"TOhs", 3, *counters), pack(b"TOcs", 3, header, arrays))
 
 
 # --- stamps -----------------------------------------------------------------------------------------------------------

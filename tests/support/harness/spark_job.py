@@ -95,17 +95,16 @@ def by_engine(
     """Return the pure engine's output for the job's batches, reconstructed from the published cuts."""
     cuts, rows = read_cuts(settings), [*_event_rows(settings, record), *_control_rows(settings, record)]
     config = replace(record.engine_config(), **changed)
-    states = [initial_state(replace(config, shard=shard)) for shard in range(config.shards)]
+    state = initial_state(config)
     answers: list[Answer] = []
     stamped: list[StampedBatch] = []
     for _, partitions in sorted(log.batches().items()):
         cut = cuts[partitions[0].cut]
         taken = list(_in_slices(cut, rows))
         batch = Batch.of(partitions[0].time_ms, taken, cut=cut.cut, topic_order=cut.topic_order, by_slice=cut.by_slice)
-        for shard, state in enumerate(states):
-            states[shard], effects = step(state, batch, record.starts)
-            answers += effects.answers
-            stamped += effects.stamps
+        state, effects = step(state, batch, record.starts)
+        answers += effects.answers
+        stamped += effects.stamps
     return answers, stamped
 
 

@@ -49,7 +49,8 @@ class StoredDomain:
     def settings(self, servers="localhost:9092", **more):
         """Return the settings that the job ran with."""
         given = {"topics": ("orders", "payments", "trucks"), "checkpoint_dir": str(self.checkpoint)} | more
-        return make_settings(bootstrap_servers=servers, **self.fixed, **given)
+        fixed = {name: value for name, value in self.fixed.items() if name != "shards"}
+        return make_settings(bootstrap_servers=servers, **fixed, **given)
 
     def stop_at(self, committed, planned):
         """Make the checkpoint that of a job which was killed after it had committed and planned these batches."""
