@@ -32,7 +32,7 @@ class Row(NamedTuple):
 
 @dataclass(frozen=True, kw_only=True)
 class Batch:
-    """The records of one micro-batch as columns of equal length. Spark's shuffle leaves the rows in any order.
+    """The records of one micro-batch as columns of equal length. The rows may be in any order.
 
     `source` and `topic` are indexes into `sources` and `topics`. `topic` is -1 for control records and for events that
     name no pub/sub topic. `control` maps the row number of each control record to its value.
@@ -42,8 +42,6 @@ class Batch:
     cut, counted from 1. Both are unchanged on replay. `topic_order` breaks ties between equal timestamps: Kafka topics
     listed earlier come first, and unlisted topics come last. `by_slice` is true for a cut from the slice log, in which
     the order within a slice depends on that slice alone. Version 1 cuts keep their own rule (see `pi_order`).
-
-    `is_presorted` states that each partition's rows are in offset order. The engine then only merges sorted runs.
     """
 
     time_ms: int
@@ -59,7 +57,6 @@ class Batch:
     slice: Ints
     control: Mapping[int, bytes]
     by_slice: bool = False
-    is_presorted: bool = False
 
     def __post_init__(self) -> None:
         size = len(self.offset)

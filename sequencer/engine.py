@@ -1,43 +1,37 @@
-"""Runs the topic managers and sequencing groups of one shard: `step(state, batch) -> (state, effects)`.
+"""Runs the topic managers and sequencing groups: `step(state, batch) -> (state, effects)`.
 
-The whole batch is known in advance, so one pass in total order fills in every entry of every stamp. This replaces the
-paper's messages between topic managers (§3.4). The same state and the same rows, in any order, give the same effects.
+A step is `tally`, `fold` and `stamp`. Only `fold` needs the state, and it sees counts and requests, but no events. So
+the job runs the other two in parallel for consecutive batches. The whole batch is known in advance, so one pass in
+total order fills in every entry of every stamp. This replaces the paper's messages between topic managers (§3.4). The
+same state and the same rows, in any order, give the same effects.
 """
 
+import json
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
-from itertools import repeat
+from dataclasses import dataclass, replace
+from hashlib import blake2b
+from itertools import chain, zip_longest
 
 import numpy as np
-import numpy.typing as npt
 
 from totalorder.errors import StateError
 from totalorder.sequencer.batch import Batch
 from totalorder.sequencer.invariants import check_step
-from totalorder.sequencer.kernel import NONE, advance, order_keys
-from totalorder.sequencer.order import SliceFalls, pi_order, ranks_by_name
 from totalorder.sequencer.registry import Registry
-from totalorder.sequencer.stamper import Stamper
+from totalorder.sequencer.stamper import Assignment, TopicTable, stamp
 from totalorder.sequencer.state import NO_RENEWALS, Cold, EngineConfig, Hot, State
+from totalorder.sequencer.tally import Events, Tally, tally
+from totalorder.sequencer.topic_managers import TopicManagers
 from totalorder.sequencer.wire.arrays import Ints, present
-from totalorder.sequencer.wire.control import (
-    Answer,
-    BadRequest,
-    Claim,
-    Retire,
-    claim_in,
-    may_be_kind,
-    parse_request,
-    skips_in,
-)
+from totalorder.sequencer.wire.control import Answer, Claim, skips_in
 from totalorder.sequencer.wire.invariants import due
 from totalorder.sequencer.wire.limits import MAX_KAFKA_TOPICS
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.signing import Signatures
-from totalorder.sequencer.wire.stamps import KafkaTopic, Source, StampedBatch, StampRows, first_digest
+from totalorder.sequencer.wire.stamps import DIGEST_BYTES, Source, StampedBatch, StampRows, first_digest
 from totalorder.sequencer.working_copy import WorkingCopy
 
-__all__ = ["Effects", "EngineConfig", "State", "initial_state", "step"]
+__all__ = ["Effects", "EngineConfig", "State", "fold", "initial_state", "step"]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -45,11 +39,11 @@ class Effects:
     """The output of a step. A replay after a crash produces the same content, so writing it twice is safe.
 
     Attributes:
-        stamps: One StampedBatch for each stamps partition of the shard.
-        answers: The responses to write to the grants topic, in order. Only shard 0 produces them.
-        all_answers: The same responses in every shard, to compare with those of an earlier attempt.
-        unroutable: The events that name no pub/sub topic, as sorted (Kafka topic, partition, offset). They get no
+        stamps: One StampedBatch for each stamps partition. `fold` leaves it empty.
+        answers: The responses to write to the grants topic, in order.
+        unroutable: The first events that name no pub/sub topic, as sorted (Kafka topic, partition, offset). They get no
             position and are not delivered.
+        unroutable_count: The number of all such events.
         cold_changed: Whether the cold state must be written too.
         events: The number of events that got a position.
         late: The number of events whose Kafka topic was already retired. They are not delivered either.
@@ -60,8 +54,8 @@ class Effects:
 
     stamps: tuple[StampedBatch, ...] = ()
     answers: tuple[Answer, ...] = ()
-    all_answers: tuple[Answer, ...] = field(default=(), compare=False)
     unroutable: tuple[tuple[str, int, int], ...] = ()
+    unroutable_count: int = 0
     cold_changed: bool = False
     events: int = 0
     late: int = 0
@@ -73,7 +67,7 @@ class Effects:
 def initial_state(config: EngineConfig) -> State:
     """Returns the state of a new domain."""
     none = np.zeros(0, dtype=np.int64)
-    digests = {p: first_digest(config.domain, p, config.identity) for p in config.own_partitions()}
+    digests = {p: first_digest(config.domain, p, config.identity) for p in range(config.stamps_partitions)}
     hot = Hot(
         batch=0,
         g=0,
@@ -108,15 +102,54 @@ def step(
     *,
     signatures: Signatures | None = None,
     claimed_at: int | None = None,
+    stamps_version: int = 5,
 ) -> tuple[State, Effects]:
-    """Runs one batch and returns the new state and the effects.
+    """Runs one batch and returns the new state and the effects. See `fold` for the other arguments and the errors.
 
-    Claims only coordinate sequencers, so they get no position and no response. A batch that holds only claims or events
-    of retired topics does not count as a batch. A repeat of the job's own claim requests a snapshot.
+    `stamps_version` 4 reproduces a batch that was written in that format.
+    """
+    counted, events = tally_in(state, batch, signatures)
+    after, effects, assignment = fold(
+        state, counted, batch.time_ms, starts, signatures=signatures, claimed_at=claimed_at
+    )
+    if assignment is None:
+        return after, effects
+    stamps = stamp(events, assignment, version=stamps_version)
+    hot = replace(after.hot, digests={one.partition: one.digest for one in stamps})
+    return replace(after, hot=hot), replace(effects, stamps=stamps)
+
+
+def tally_in(state: State, batch: Batch, signatures: Signatures | None) -> tuple[Tally, Events]:
+    """Tallies a batch with what the state knows of its Kafka topics."""
+    cold = state.cold
+    retired = {cold.kafka_topics[rank] for rank in cold.retired}
+    control = DomainTopics(domain=cold.config.domain).control
+    return tally(batch, control, signatures=signatures, retired=retired, ranks=cold.ranks)
+
+
+def can_fold(state: State, counted: Tally) -> bool:
+    """Returns False if a tally that was made without the state includes a retired topic. Use `tally_in` then."""
+    return not any(state.cold.ranks.get(topic) in state.cold.retired for topic in counted.kafka_topics)
+
+
+def fold(
+    state: State,
+    counted: Tally,
+    time_ms: int,
+    starts: Mapping[Source, int],
+    *,
+    signatures: Signatures | None = None,
+    claimed_at: int | None = None,
+) -> tuple[State, Effects, Assignment | None]:
+    """Adds a batch's counts and applies its requests. Returns the new state, the effects and what `stamp` needs.
+
+    A cut that holds only claims or events of retired topics does not count as a batch, and has no assignment. A repeat
+    of the job's own claim requests a snapshot.
 
     Args:
         state: The state after the previous batch.
-        batch: The records to order and stamp.
+        counted: The batch's tally.
+        time_ms: The batch time.
         starts: The recorded first offset of each event partition that the domain does not read from offset 0.
         signatures: The keys that requests must be signed with, if any. The output depends on them.
         claimed_at: The control offset of the claim by which the job owns the domain, or None to ignore claims.
@@ -126,219 +159,107 @@ def step(
             stamps. Also raised if the next incarnation has claimed the domain after this job did.
         LimitExceeded: The domain has too many topics.
     """
-    claims = {row: claim for row, value in batch.control.items() if (claim := claim_in(value)) is not None}
+    assert can_fold(state, counted), "the tally counts the events of a retired topic"
     asked_at = None
     if claimed_at is not None:
-        later_claims = {
-            int(batch.offset[row]): claim for row, claim in claims.items() if batch.offset[row] > claimed_at
-        }
+        later_claims = {offset: claim for offset, claim in counted.claims.items() if offset > claimed_at}
         _require_undisputed(state.cold.config, later_claims.values())
         asked_at = max((at for at, claim in later_claims.items() if _is_own(claim, state.cold.config)), default=None)
-    batch = batch.without(list(claims))
-    late = _late(state.cold, batch)
-    batch = batch.without(late)
-    if len(batch.offset) == 0:
-        return state, Effects(late=len(late), asked_at=asked_at)
-    run = _Run(state, batch, starts, signatures, late=len(late))
-    run.walk()
-    after, effects = run.finish()
+    if not counted.is_batch:
+        return state, Effects(late=counted.late, asked_at=asked_at), None
+    folding = _Fold(state, counted, time_ms, starts, signatures)
+    folding.walk()
+    after, effects, assignment = folding.finish()
     if due():
         check_step(state, after, effects.events)
-    return after, replace(effects, asked_at=asked_at)
+    return after, replace(effects, asked_at=asked_at), assignment
 
 
-class _Run:
-    """The mutable working state of one step."""
+class _Fold:
+    """The mutable working state of one fold."""
 
     def __init__(
-        self, state: State, batch: Batch, starts: Mapping[Source, int], signatures: Signatures | None, *, late: int
+        self, state: State, counted: Tally, time_ms: int, starts: Mapping[Source, int], signatures: Signatures | None
     ) -> None:
-        self.before = state
-        self.batch = batch
+        self.before, self.counted, self.time_ms = state, counted, time_ms
         self.working = working = WorkingCopy(state)
-        self.source = _number_sources(working, batch, _passed_over(working, batch, signatures))
-        self.late_before, self.late = late, 0
-        self.in_pi = self._in_pi()
-        working.number_topics(self._topics_shown(signatures))
-        self.topic = np.array([*map(working.topic_ids.get, batch.topics, repeat(-1)), -1])[batch.topic]
+        self.source = _number_sources(working, counted, _passed_over(working, counted, signatures))
+        working.number_topics(counted.topics)
+        self.topic = np.fromiter(map(working.topic_ids.__getitem__, counted.topics), np.int64)
         self.begins = _first_offsets(state.hot.next_offsets, working, starts)
         self.next_offsets = self.begins.copy()
-        self.stamper = Stamper(state.hot, working)
+        self.managers = TopicManagers(state.hot, working)
         self.registry = Registry(
             working,
-            self.stamper,
+            self.managers,
             starts,
             control_g=state.hot.control_g,
             batch_number=state.hot.batch + 1,
-            time_ms=batch.time_ms,
+            time_ms=time_ms,
             signatures=signatures,
         )
         self._check_offsets()
 
     def _check_offsets(self) -> None:
-        seen = self.batch.offset < np.append(self.next_offsets, NONE)[self.source]
-        if seen.any():
-            row = np.flatnonzero(seen)[0]
-            topic, _, partition = self.working.source(int(self.source[row]))
+        seen = np.flatnonzero(self.counted.first < self.begins[self.source])
+        if len(seen):
+            index = int(self.source[seen[0]])
+            topic, _, partition = self.working.source(index)
             raise StateError(
-                f"Offset was already processed: offset {self.batch.offset[row]} of {topic}[{partition}], but the "
-                f"next expected offset is {self.next_offsets[self.source[row]]}",
+                f"Offset was already processed: offset {self.counted.first[seen[0]]} of {topic}[{partition}], but the "
+                f"next expected offset is {self.begins[index]}",
                 remedy="The topic was recreated, or the checkpoint is an old copy. Rebuild the checkpoint with "
                 "`totalorder recover`",
             )
 
     def walk(self) -> None:
-        """Expires leases, then processes control records and the runs of events between them in total order."""
-        batch, registry = self.batch, self.registry
-        registry.expire()
-        rows, is_control = self.in_pi, self.source < 0
-        if not (has_position := (self.topic >= 0) | is_control).all():
-            rows = rows[has_position[rows]]
-        done = 0
-        for at in np.flatnonzero(is_control[rows]).tolist() if is_control.any() else ():
-            self._events(rows[done:at])
-            row = int(rows[at])
-            registry.handle(batch.control[row], int(batch.offset[row]), self.next_offsets)
-            done = at + 1
-        self._events(rows[done:])
+        """Expires leases, then processes the requests and the runs of events between them in total order."""
+        self.registry.expire()
+        for run, request in zip_longest(self.counted.runs, self.counted.requests):
+            if run.size:
+                self.managers.count(run, self.topic[run.topic])
+                self.next_offsets[self.source[run.source]] = run.end
+            if request is not None:
+                offset, value = request
+                self.registry.handle(value, offset, self.next_offsets)
+        unroutable = self.counted.unroutable
+        np.maximum.at(self.next_offsets, self.source[unroutable.source], unroutable.end)
 
-    def _topics_shown(self, signatures: Signatures | None) -> Sequence[str]:
-        """Returns the pub/sub topics that will appear in stamps.
-
-        Topics that occur only in late events are excluded. They would get an id that no stamp shows, so recovery could
-        not reproduce it.
-        """
-        batch = self.batch
-        named = {row: _retired_by(value, signatures) for row, value in batch.control.items()}
-        retired = {row: topic for row, topic in named.items() if topic is not None}
-        if not retired and not self.late_before:
-            return batch.topics
-        shown = batch.topic >= 0
-        for at in np.flatnonzero(np.isin(self.in_pi, list(retired))).tolist():
-            code = [source.kafka_topic == retired[int(self.in_pi[at])] for source in batch.sources]
-            later_rows = self.in_pi[at:]
-            shown[later_rows] &= ~np.array(code)[batch.source[later_rows]]
-        return [batch.topics[code] for code in np.unique(batch.topic[shown]).tolist()]
-
-    def _in_pi(self) -> Ints:
-        batch = self.batch
-        code, partitions = batch.source_table
-        ranks, precedences = _ranks(self.working, batch)[code], _precedences(self.working, batch)[code]
-        if batch.is_presorted and batch.by_slice:
-            least = int(batch.timestamp_ms.min())
-            span = int(batch.timestamp_ms.max()) - least + 1
-            if (int(batch.slice.max()) + 1) * span * len(ranks) < 1 << 63:  # Absurd timestamps need the full sort.
-                return self._merged(np.argsort(np.lexsort((partitions, ranks, precedences))), least, span)
-        try:
-            return pi_order(
-                slice_=batch.slice,
-                rank=ranks[batch.source],
-                precedence=precedences[batch.source],
-                partition=partitions[batch.source],
-                offset=batch.offset,
-                timestamp_ms=batch.timestamp_ms,
-                time_ms=None if batch.by_slice else batch.time_ms,
-            )
-        except SliceFalls as fall:
-            topic, partition, offset = self._coordinates(fall.row)
-            raise StateError(
-                f"Slices are out of order: offset {offset} of {topic}[{partition}] is in slice "
-                f"{batch.slice[fall.row]} of cut {batch.cut}, but an earlier offset is in a later slice",
-                remedy="This is a bug in totalorder. Please report it and include that cut's record from the cuts "
-                "topic",
-            ) from None
-
-    def _merged(self, tie: Ints, least_ms: int, span: int) -> Ints:
-        """Returns the order of presorted rows. NumPy's stable sort finds the sorted runs, and only merges them."""
-        batch, keys = self.batch, np.empty_like(self.source)
-        row = order_keys(batch.source, tie, batch.slice, batch.offset, batch.timestamp_ms - least_ms, span, keys)
-        if row != NONE:
-            topic, partition, offset = self._coordinates(row)
-            raise StateError(
-                f"Batch is out of order: a reading task misplaced {topic}[{partition}]@{offset} in cut {batch.cut}",
-                remedy="Check that all executors run the same release, and start the job again",
-            )
-        return np.argsort(keys, kind="stable")
-
-    def _events(self, rows: Ints) -> None:
-        if self._retires:
-            rows = self._without_late(rows)
-        if len(rows) == 0:
-            return
-        batch = self.batch
-        self.stamper.stamp(rows=rows, topic=self.topic, source=self.source, offset=batch.offset, crc=batch.crc)
-        advance(self.next_offsets, rows, self.source, batch.offset)
-
-    def _without_late(self, rows: Ints) -> Ints:
-        is_late = self._retired_sources()[self.source[rows]]
-        self.late += int(is_late.sum())
-        return rows[~is_late]
-
-    def finish(self) -> tuple[State, Effects]:
-        """Returns the state after the batch and the records to write."""
-        batch, stamper = self.batch, self.stamper
+    def finish(self) -> tuple[State, Effects, Assignment]:
+        """Returns the state after the batch, its responses and its assignment."""
+        counted, managers = self.counted, self.managers
         cold, renewed = self.working.finish()
-        events = self.source >= 0
-        lost = np.flatnonzero(events & (self.topic < 0))
-        if self._retires:
-            lost = self._without_late(lost)
-        np.maximum.at(self.next_offsets, self.source[lost], batch.offset[lost] + 1)
-        advanced = np.flatnonzero(self.next_offsets != self.begins)
-        rises = self.next_offsets[advanced] > self.begins[advanced]
-        assert rises.all(), f"the next offset of {self.working.source(int(advanced[np.argmin(rises)]))} decreased"
-        frontier = StampedBatch(
-            domain=cold.config.domain,
-            partition=0,
-            partitions=cold.config.stamps_partitions,
-            incarnation=cold.config.incarnation,
-            batch=self.before.hot.batch + 1,
-            time_ms=batch.time_ms,
-            cut=batch.cut,
-            min_subscriptions=cold.config.min_subscriptions,
-            g=stamper.g,
-            control_g=self.registry.control_g,
-            sources=tuple(self.working.source(index) for index in advanced.tolist()),
-            ends=tuple(self.next_offsets[advanced].tolist()),
-            names={},
-            rows=StampRows.empty(),
-            previous_digest="",
-        )
-        rows = stamper.rows()
-        stamps = tuple(
-            self._stamped(frontier, advanced, partition, rows.get(partition, frontier.rows), cold)
-            for partition in cold.config.own_partitions()
-        )
+        assignment = self._assignment(cold)
         next_offsets = self.next_offsets
-        if self._retires:
-            kept = np.flatnonzero(~self._retired_sources())
+        if cold.retired is not self.before.cold.retired:
+            kept = [index for index, (rank, _) in enumerate(cold.sources) if rank not in cold.retired]
             next_offsets = next_offsets[kept]
-            cold = replace(cold, sources=tuple(cold.sources[index] for index in kept.tolist()))
+            cold = replace(cold, sources=tuple(cold.sources[index] for index in kept))
         hot = Hot(
-            batch=frontier.batch,
-            g=stamper.g,
+            batch=assignment.frontier.batch,
+            g=managers.g,
             control_g=self.registry.control_g,
-            clocks=stamper.clocks,
-            last_g=stamper.last_g,
+            clocks=managers.clocks,
+            last_g=managers.last_g,
             next_offsets=next_offsets,
-            digests={stamped.partition: stamped.digest for stamped in stamps},
-            owed=stamper.owed(),
-            rekey=frozenset(stamper.rekey),
-            opening=frozenset(stamper.opening),
+            digests=assignment.digests,
+            owed=managers.owed(),
+            rekey=frozenset(managers.rekey),
+            opening=frozenset(managers.opening),
             renewed=renewed,
         )
         effects = Effects(
-            stamps=stamps,
-            answers=tuple(self.registry.answers) if cold.config.shard == 0 else (),
-            all_answers=tuple(self.registry.answers),
-            unroutable=tuple(sorted(self._coordinates(int(row)) for row in lost)),
+            answers=tuple(self.registry.answers),
+            unroutable=counted.unroutable.named,
+            unroutable_count=counted.unroutable.size,
             cold_changed=cold is not self.before.cold,
-            events=int(np.count_nonzero(events)) - len(lost) - self.late,
-            late=self.late_before + self.late,
-            controls=len(batch.control),
+            events=sum(run.size for run in counted.runs),
+            late=counted.late,
+            controls=len(counted.requests),
             unsigned=self.registry.unsigned,
         )
         self._check_counts(hot, cold, effects.events)
-        return State(hot=hot, cold=cold), effects
+        return State(hot=hot, cold=cold), effects, assignment
 
     def _check_counts(self, hot: Hot, cold: Cold, events: int) -> None:
         """Checks that each position belongs to an event or a response, and that each name has a counter."""
@@ -348,31 +269,83 @@ class _Run:
         assert len(hot.clocks) == len(hot.last_g) == len(cold.topics), "a topic has no clock"
         assert len(hot.next_offsets) == len(cold.sources), "an event partition has no next offset"
 
-    @property
-    def _retires(self) -> bool:
-        """Whether a topic is retired in this batch."""
-        return self.working.retired is not self.before.cold.retired
+    def _assignment(self, cold: Cold) -> Assignment:
+        advanced = np.flatnonzero(self.next_offsets != self.begins)
+        ends, config = self.next_offsets[advanced], cold.config
+        rises = ends > self.begins[advanced]
+        assert rises.all(), f"the next offset of {self.working.source(int(advanced[np.argmin(rises)]))} decreased"
+        frontier = StampedBatch(
+            domain=config.domain,
+            partition=0,
+            partitions=config.stamps_partitions,
+            incarnation=config.incarnation,
+            batch=self.before.hot.batch + 1,
+            time_ms=self.time_ms,
+            cut=self.counted.cut,
+            min_subscriptions=config.min_subscriptions,
+            g=self.managers.g,
+            control_g=self.registry.control_g,
+            sources=(),
+            ends=(),
+            names={},
+            rows=StampRows.empty(),
+            previous_digest="",
+        )
+        previous = self.before.hot.digests
+        return Assignment(
+            frontier=frontier,
+            previous_digests=previous,
+            digests=_chained(previous, frontier, ends, self.counted.digest, self.registry.answers),
+            events_digest=self.counted.digest,
+            keyframe_every=config.keyframe_every,
+            topics=self._topic_table(cold),
+            topic_ids=self.topic,
+            kafka_topics=cold.kafka_topics,
+            sources=cold.sources,
+            advanced=advanced,
+            ends=ends,
+            source_indexes=self.source,
+            runs=self.managers.starts,
+        )
 
-    def _retired_sources(self) -> npt.NDArray[np.bool_]:
-        """Returns a flag for each source: whether its topic has been retired so far."""
-        ranks = np.array([rank for rank, _ in self.working.sources], dtype=np.int64)
-        return np.isin(ranks, list(self.working.retired))
+    def _topic_table(self, cold: Cold) -> TopicTable:
+        """Returns the topics that the stamps can name, or all topics if that is cheaper than finding them."""
+        hot, size = self.before.hot, len(cold.topics)
+        named = [*chain.from_iterable((*run.members.values(), *run.forced.values()) for run in self.managers.starts)]
+        ids = np.arange(size) if sum(map(len, named)) >= size else present(self.topic, *named, size=size)
+        listed, known = ids.tolist(), ids[ids < len(hot.clocks)]
+        new = np.zeros(len(ids) - len(known), dtype=np.int64)
+        return TopicTable(
+            id=ids,
+            name=list(map(cold.topics.__getitem__, listed)),
+            partition=np.fromiter(map(cold.partition_of.__getitem__, listed), np.int64),
+            clock=np.append(hot.clocks[known], new),
+            last_g=np.append(hot.last_g[known], new),
+        )
 
-    def _stamped(
-        self, frontier: StampedBatch, advanced: Ints, partition: int, rows: StampRows, cold: Cold
-    ) -> StampedBatch:
-        ids = present(rows.topic, rows.entry_topic, size=len(cold.topics)).tolist()
-        return replace(
-            frontier,
-            partition=partition,
-            names={topic: cold.topics[topic] for topic in ids},
-            rows=replace(rows, source=np.searchsorted(advanced, rows.source)),
-            previous_digest=self.before.hot.digests[partition],
-        ).sealed()
 
-    def _coordinates(self, row: int) -> tuple[str, int, int]:
-        topic, _, partition = self.batch.sources[int(self.batch.source[row])]
-        return topic, partition, int(self.batch.offset[row])
+def _chained(
+    previous: Mapping[int, str], frontier: StampedBatch, ends: Ints, events: bytes, answers: Sequence[Answer]
+) -> dict[int, str]:
+    """Returns each stamps partition's digest: a hash of its previous one and of the batch's input.
+
+    It covers only what recovery can reproduce from the stamps and the control topic, and so not a grant's offsets.
+    """
+    heading = [
+        frontier.domain,
+        frontier.partitions,
+        frontier.incarnation,
+        frontier.batch,
+        frontier.time_ms,
+        frontier.cut,
+    ]
+    decisions = [(type(answer).__name__, answer.id, answer.g, answer.offset) for answer in answers]
+    text = json.dumps([heading, frontier.g, decisions], separators=(",", ":")).encode()
+    inputs = blake2b(b"".join([text, events, ends.astype("<i8").tobytes()]), digest_size=DIGEST_BYTES).digest()
+    return {
+        partition: blake2b(f"{partition}:{digest}:".encode() + inputs, digest_size=DIGEST_BYTES).hexdigest()
+        for partition, digest in previous.items()
+    }
 
 
 def _is_own(claim: Claim, config: EngineConfig) -> bool:
@@ -391,64 +364,24 @@ def _require_undisputed(config: EngineConfig, claims: Iterable[Claim]) -> None:
         )
 
 
-def _retired_by(value: bytes, signatures: Signatures | None) -> KafkaTopic | None:
-    """Returns the Kafka topic that a control record retires, or None if it is not a valid retire request."""
-    if not may_be_kind(b"retire", value):
-        return None
-    try:
-        request = parse_request(value, signatures)
-    except BadRequest:
-        return None
-    return KafkaTopic(request.topic, request.topic_id) if isinstance(request, Retire) else None
-
-
-def _late(cold: Cold, batch: Batch) -> list[int]:
-    """Returns the rows whose Kafka topic was retired before the batch."""
-    if not cold.retired:
-        return []
-    is_late = np.array([cold.ranks.get(topic, -1) in cold.retired for topic in batch.kafka_topics])
-    return np.flatnonzero(is_late[batch.source_table[0]][batch.source]).tolist() if is_late.any() else []
-
-
-def _ranks(working: WorkingCopy, batch: Batch) -> Ints:
-    """Returns the rank of each Kafka topic: by name, or in a version 1 cut by when the domain first saw it."""
-    if batch.by_slice:
-        return ranks_by_name(batch.kafka_topics)
-    return np.array([working.ranks.get(topic, -1) for topic in batch.kafka_topics], dtype=np.int64)
-
-
-def _precedences(working: WorkingCopy, batch: Batch) -> Ints:
-    """Returns each Kafka topic's index in `topic_order`: the list's length if it is unlisted, and -1 for control."""
-    rank_of = {name: at for at, name in enumerate(batch.topic_order)}
-    of_topic = [rank_of.get(topic.name, len(rank_of)) if topic in working.ranks else -1 for topic in batch.kafka_topics]
-    return np.array(of_topic, dtype=np.int64)
-
-
-def _passed_over(working: WorkingCopy, batch: Batch, signatures: Signatures | None) -> list[Source]:
+def _passed_over(working: WorkingCopy, counted: Tally, signatures: Signatures | None) -> list[Source]:
     """Returns the event partitions named by the batch's skip requests, even if the batch has no records from them."""
-    skips = skips_in(batch.control.values(), signatures)
+    skips = skips_in((value for _, value in counted.requests), signatures)
     sources = [Source(skip.topic, skip.topic_id, skip.partition) for skip in skips]
     found = [source for source in sources if working.ranks.get(source.kafka_topic, -1) not in working.retired]
     room = MAX_KAFKA_TOPICS - len(working.kafka_topics)
     return found if len({source.kafka_topic for source in found} - working.ranks.keys()) <= room else []
 
 
-def _number_sources(working: WorkingCopy, batch: Batch, more: Sequence[Source]) -> Ints:
-    """Returns the index of each row's event partition, or -1 for control records.
-
-    Also assigns indexes to new partitions, including those in `more`.
-    """
+def _number_sources(working: WorkingCopy, counted: Tally, more: Sequence[Source]) -> Ints:
+    """Returns the index of each of the tally's sources. Also assigns indexes to new ones, including those in `more`."""
     control = DomainTopics(domain=working.config.domain).control
-    seen = [*batch.kafka_topics, *(source.kafka_topic for source in more)]
-    working.number_kafka_topics(topic for topic in seen if topic.name != control)
-    used = present(batch.source, size=len(batch.sources))
-    ranks = [working.ranks.get(topic, -1) for topic in batch.kafka_topics]
-    sources = [(ranks[code], partition) for code, partition in zip(*batch.source_table[:, used].tolist(), strict=True)]
-    passed = [(working.ranks.get(source.kafka_topic, -1), source.partition) for source in more]
-    working.number_sources(source for source in [*sources, *passed] if source[0] >= 0)
-    index = np.full(len(batch.sources), -1, dtype=np.int64)
-    index[used] = [working.source_ids.get(source, -1) for source in sources]
-    return index[batch.source]
+    more = [source for source in more if source.topic != control]
+    working.number_kafka_topics([*counted.kafka_topics, *(source.kafka_topic for source in more)])
+    ranks = np.fromiter(map(working.ranks.__getitem__, counted.kafka_topics), np.int64)
+    sources = list(zip(ranks[counted.sources[0]].tolist(), counted.sources[1].tolist(), strict=True))
+    working.number_sources([*sources, *((working.ranks[source.kafka_topic], source.partition) for source in more)])
+    return np.fromiter(map(working.source_ids.__getitem__, sources), np.int64, len(sources))
 
 
 def _first_offsets(known: Ints, working: WorkingCopy, starts: Mapping[Source, int]) -> Ints:

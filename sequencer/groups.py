@@ -22,7 +22,7 @@ _NOBODY: frozenset[int] = frozenset()
 
 @dataclass(frozen=True, kw_only=True)
 class GroupChange:
-    """The effect of one subscription change on the sequencing groups of this shard's topics.
+    """The effect of one subscription change on the sequencing groups.
 
     Attributes:
         counts: The new rows of the affected topics. An empty row removes the topic.
@@ -45,7 +45,7 @@ def change(
     topics: frozenset[int],
     min_subscriptions: int,
 ) -> GroupChange:
-    """Replaces one subscription's topics, `former`, with `topics`. `own` lists this shard's topics in either set.
+    """Replaces one subscription's topics, `former`, with `topics`. `own` lists the topics in either set.
 
     Updates the rows in place, because copying a popular topic's row for each subscription would dominate the cost.
     """

@@ -51,11 +51,10 @@ class Groups(NamedTuple):
     `members[start[r]:start[r+1]]` are the other members of the topic's group. A large group also has a membership flag
     for every topic in `held[held_row[r]]`; otherwise `held_row[r]` is NONE. `forced[forced_start[r]:forced_start[r+1]]`
     are the entries that the topic's first event in the run must carry. Both ranges are sorted. `rekey` makes that event
-    a keyframe, and `own` marks the topics that this shard stamps.
+    a keyframe.
     """
 
     topic: Ints
-    own: Flags
     rekey: Flags
     start: Ints
     members: Ints
@@ -65,9 +64,7 @@ class Groups(NamedTuple):
     forced: Ints
 
     @classmethod
-    def of(
-        cls, topic: Ints, *, own: Flags, rekey: Flags, members: Sequence[Ints], forced: Sequence[Ints], topics: int
-    ) -> "Groups":
+    def of(cls, topic: Ints, *, rekey: Flags, members: Sequence[Ints], forced: Sequence[Ints], topics: int) -> "Groups":
         """Builds the columns from one array per row. `topics` is the total number of topics."""
         sizes = np.fromiter(map(len, members), np.int64)
         start = np.append(0, np.cumsum(sizes))
@@ -80,7 +77,6 @@ class Groups(NamedTuple):
             held[row, members[group]] = True
         return cls(
             topic=topic,
-            own=own,
             rekey=rekey,
             start=start,
             members=np.concatenate([_NO_TOPIC, *filter(len, members)]),
@@ -92,14 +88,12 @@ class Groups(NamedTuple):
 
 
 class Stamped(NamedTuple):
-    """This shard's stamps for one run, in total order: each event's `row` in the run, and the `StampRows` columns.
+    """The `StampRows` columns of one run, in total order.
 
     `rekey` has a flag for each row of `Groups`: whether the topic's next event after the run must be a keyframe.
     """
 
-    row: Ints
     n: Ints
-    g: Ints
     keyframe: Flags
     entry_start: Ints
     entry_topic: Ints
@@ -116,31 +110,20 @@ def stamp_run(
     here because Numba calls into Python to return an array, and a signal handler that raises during that call (Ctrl-C)
     would crash the process.
     """
-    size, done, stamped = len(of_group), 0, 0
+    size, done = len(of_group), 0
     fresh = np.ones(len(groups.topic), dtype=np.bool_)
-    row, n, at = np.empty((3, size), dtype=np.int64)
+    n = np.empty(size, dtype=np.int64)
     keyframe, entry_start = np.empty(size, dtype=np.bool_), np.zeros(size + 1, dtype=np.int64)
     entry_topic, entry_n = np.empty((2, 8 * size + 64), dtype=np.int64)
     rekey = groups.rekey.copy()
     while True:
-        out = Stamped(row, n, at, keyframe, entry_start, entry_topic, entry_n, rekey)
-        done, stamped, missing = stamp_while_room(
-            of_group, groups, every, g, clocks, last_g, recency, fresh, out, done, stamped
-        )
-        used = int(entry_start[stamped])
+        out = Stamped(n, keyframe, entry_start, entry_topic, entry_n, rekey)
+        done, missing = stamp_while_room(of_group, groups, every, g, clocks, last_g, recency, fresh, out, done)
+        used = int(entry_start[done])
         if done == size:
             break
         entry_topic, entry_n = _grown(entry_topic, used, missing), _grown(entry_n, used, missing)
-    return Stamped(
-        row=row[:stamped],
-        n=n[:stamped],
-        g=at[:stamped],
-        keyframe=keyframe[:stamped],
-        entry_start=entry_start[: stamped + 1],
-        entry_topic=entry_topic[:used],
-        entry_n=entry_n[:used],
-        rekey=rekey,
-    )
+    return out._replace(entry_topic=entry_topic[:used], entry_n=entry_n[:used])
 
 
 def _grown(values: Ints, used: int, missing: int) -> Ints:
@@ -161,51 +144,48 @@ def stamp_while_room(
     fresh: Flags,
     out: Stamped,
     done: int,
-    stamped: int,
-) -> tuple[int, int, int]:
-    """Continues after `done` events and `stamped` stamps until the run ends or the entry arrays may overflow.
+) -> tuple[int, int]:
+    """Continues after `done` events until the run ends or the entry arrays may overflow.
 
-    Returns both counts and the space that the next event needs. The arrays are bound to local names and never replaced:
+    Returns the count and the space that the next event needs. The arrays are bound to local names and never replaced:
     a loop that may replace an array, or that reads it from a tuple, takes 1.5 times as long.
     """
-    row, n, at, keyframe, entry_start, entry_topic, entry_n, rekey = out
-    topics, own, _, start, members, held, held_row, forced_start, owed = groups
+    n, keyframe, entry_start, entry_topic, entry_n, rekey = out
+    topics, _, start, members, held, held_row, forced_start, owed = groups
     older, newer = recency.older, recency.newer
-    head, used, missing = recency.head[0], entry_start[stamped], 0
+    head, used, missing = recency.head[0], entry_start[done], 0
     while done < len(of_group):
         group = of_group[done]
         topic = topics[group]
         n_now, g_now = clocks[topic] + 1, g + 1 + done
-        if own[group]:
-            low, high = start[group], start[group + 1]
-            forced = forced_start[group + 1] - forced_start[group] if fresh[group] else 0
-            missing = high - low + forced + 1  # one spare slot: each candidate is written before it is tested
-            if used + missing > len(entry_topic):
-                break
-            clocks[topic] = n_now
-            whole = (n_now - 1) % every == 0 or rekey[group]
-            rekey[group] = False
-            if whole:
-                end = used
-                for j in range(low, high):
-                    entry_topic[end] = members[j]
-                    end += 1
-            else:
-                walk = 0 if held_row[group] == NONE else min(_LONGEST_WALK, (high - low) >> _STEP_SHIFT)
-                end, met = _walked(topic, held, held_row[group], walk, head, older, entry_topic, used)
-                if not met:
-                    end = _searched(members, low, high, last_g, last_g[topic], entry_topic, used)
-            if forced:
-                wanted = owed[forced_start[group] : forced_start[group + 1]]
-                # A non-member's entry must not stay in a reader's vector, so the next event is a keyframe.
-                rekey[group] = not _within(wanted, members[low:high])
-                end = _merged(entry_topic, used, end, wanted)
-            for j in range(used, end):
-                entry_n[j] = clocks[entry_topic[j]]
-            row[stamped], n[stamped], at[stamped], keyframe[stamped] = done, n_now, g_now, whole
-            stamped, used = stamped + 1, end
-            entry_start[stamped] = used
-            fresh[group] = False
+        low, high = start[group], start[group + 1]
+        forced = forced_start[group + 1] - forced_start[group] if fresh[group] else 0
+        missing = high - low + forced + 1  # one spare slot: each candidate is written before it is tested
+        if used + missing > len(entry_topic):
+            break
+        clocks[topic] = n_now
+        whole = (n_now - 1) % every == 0 or rekey[group]
+        rekey[group] = False
+        if whole:
+            end = used
+            for j in range(low, high):
+                entry_topic[end] = members[j]
+                end += 1
+        else:
+            walk = 0 if held_row[group] == NONE else min(_LONGEST_WALK, (high - low) >> _STEP_SHIFT)
+            end, met = _walked(topic, held, held_row[group], walk, head, older, entry_topic, used)
+            if not met:
+                end = _searched(members, low, high, last_g, last_g[topic], entry_topic, used)
+        if forced:
+            wanted = owed[forced_start[group] : forced_start[group + 1]]
+            # A non-member's entry must not stay in a reader's vector, so the next event is a keyframe.
+            rekey[group] = not _within(wanted, members[low:high])
+            end = _merged(entry_topic, used, end, wanted)
+        for j in range(used, end):
+            entry_n[j] = clocks[entry_topic[j]]
+        n[done], keyframe[done] = n_now, whole
+        entry_start[done + 1] = used = end
+        fresh[group] = False
         if head != topic:
             if last_g[topic] > 0:
                 before, after = newer[topic], older[topic]
@@ -219,7 +199,7 @@ def stamp_while_room(
         clocks[topic], last_g[topic] = n_now, g_now
         done += 1
     recency.head[0] = head
-    return done, stamped, missing
+    return done, missing
 
 
 @compiled
@@ -312,36 +292,10 @@ def gather_into(found: Ints, order: Ints, start: Ints, values: Ints) -> None:
             used += 1
 
 
-@compiled
-def advance(next_offsets: Ints, rows: Ints, source: Ints, offset: Ints) -> None:
-    """Moves each partition's next offset past the last of these rows, which must be in total order."""
-    for row in rows:
-        next_offsets[source[row]] = offset[row] + 1
-
-
-@compiled
-def order_keys(source: Ints, tie: Ints, slice_: Ints, offset: Ints, time_ms: Ints, span: int, keys: Ints) -> int:
-    """Fills `keys` with (slice, τ, tie) as one number, so that a stable sort by them gives the total order.
-
-    `time_ms` are the timestamps, from 0 to `span` - 1, and `tie` is each source's rank among records with equal τ.
-    Returns the first row that is not after the previous row of its source, or NONE. The keys are valid only then.
-    """
-    last = np.full((len(tie), 2), NONE)
-    for row in range(len(source)):
-        at, start = source[row], slice_[row] * span
-        if offset[row] <= last[at, 0] or start + span <= last[at, 1]:
-            return row
-        last[at, 0], last[at, 1] = offset[row], max(start + time_ms[row], last[at, 1])
-        keys[row] = last[at, 1] * len(tie) + tie[at]
-    return NONE
-
-
 def warm() -> None:
     """Compiles the kernel, or loads it from the disk cache."""
     none = np.zeros(1, dtype=np.int64)
     yes = np.ones(1, dtype=np.bool_)
-    groups = Groups.of(none, own=yes, rekey=yes, members=[_NO_TOPIC], forced=[_NO_TOPIC], topics=1)
+    groups = Groups.of(none, rekey=yes, members=[_NO_TOPIC], forced=[_NO_TOPIC], topics=1)
     stamped = stamp_run(none, groups, 1, 0, none.copy(), none.copy(), Recency.of(none))
     gather(none, stamped.entry_start, stamped.entry_topic)
-    advance(none.copy(), none, none, none)
-    order_keys(none, none, none, none, none, 1, none.copy())

@@ -7,8 +7,8 @@ from collections.abc import Iterable, Mapping
 from typing import TypedDict
 
 from totalorder.errors import LimitExceeded
-from totalorder.sequencer.stamper import Stamper
 from totalorder.sequencer.state import Subscription
+from totalorder.sequencer.topic_managers import TopicManagers
 from totalorder.sequencer.wire.arrays import Ints
 from totalorder.sequencer.wire.control import (
     Answer,
@@ -60,7 +60,7 @@ class Registry:
     def __init__(
         self,
         working: WorkingCopy,
-        stamper: Stamper,
+        managers: TopicManagers,
         starts: Mapping[Source, int],
         *,
         control_g: int,
@@ -74,7 +74,7 @@ class Registry:
         self.unsigned = 0
         """The number of requests that lacked a required signature."""
         self._signatures = signatures
-        self._stamper = stamper
+        self._managers = managers
         self._starts = starts
         self._batch = batch_number
         self._time_ms = time_ms
@@ -87,7 +87,7 @@ class Registry:
 
     def handle(self, value: bytes, offset: int, next_offsets: Ints) -> None:
         """Applies the control record at `offset` at the next position. A skip request advances `next_offsets`."""
-        answered, g = len(self.answers), self._stamper.g
+        answered, g = len(self.answers), self._managers.g
         try:
             request = parse_request(value, self._signatures)
             if isinstance(request, Retire):
@@ -110,7 +110,7 @@ class Registry:
             )
             self.answers.append(answer)
         assert len(self.answers) == answered + 1, f"the request at control offset {offset} needs exactly one response"
-        assert self._stamper.g == g + 1, f"the request at control offset {offset} needs exactly one position"
+        assert self._managers.g == g + 1, f"the request at control offset {offset} needs exactly one position"
 
     def _retire(self, request: Retire, offset: int, next_offsets: Ints) -> None:
         """Retires a Kafka topic. A repeated request changes nothing and reports the same losses."""
@@ -258,12 +258,12 @@ class Registry:
         spare = MAX_KAFKA_TOPICS if self.working.config.topic_by == "topic" else 0
         try:
             self.working.number_topics(request.topics, spare=spare)
-            self._stamper.grow()
+            self._managers.grow()
         except LimitExceeded as limit:
             raise _bad(request, limit.what) from None
 
     def _regroup(self, former: tuple[int, ...], topics: tuple[int, ...]) -> None:
-        self._stamper.apply(self.working.regroup(former, topics))
+        self._managers.apply(self.working.regroup(former, topics))
 
     def _bounds(self, topics: tuple[str, ...], next_offsets: Ints) -> dict[Source, int]:
         """Returns lower bounds on the next offsets of the event partitions that can hold these topics' events."""
@@ -276,10 +276,10 @@ class Registry:
         }
 
     def _clock(self, topics: Iterable[int]) -> dict[str, int]:
-        return {self.working.topics[topic]: int(self._stamper.clocks[topic]) for topic in topics}
+        return {self.working.topics[topic]: int(self._managers.clocks[topic]) for topic in topics}
 
     def _position(self) -> int:
-        self.control_g = self._stamper.position()
+        self.control_g = self._managers.position()
         return self.control_g
 
     def _stem(self) -> _Stem:

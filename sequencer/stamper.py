@@ -1,149 +1,169 @@
-"""Stamps a batch: prepares the kernel's input for each run of events between control records, and joins the output."""
+"""Stamps a batch: prepares the kernel's input for each run of events between requests, and joins the output.
 
-from collections.abc import Mapping, Set
-from dataclasses import dataclass
+This needs only the batch's events and its assignment, so the batches of one trigger are stamped in parallel.
+"""
+
+from collections.abc import Mapping, Sequence, Set
+from dataclasses import dataclass, replace
+from typing import NamedTuple
 
 import numpy as np
 
-from totalorder.sequencer.groups import GroupChange
+from totalorder.errors import StateError
 from totalorder.sequencer.kernel import Groups, Recency, Stamped, gather, stamp_run
-from totalorder.sequencer.state import Hot
-from totalorder.sequencer.wire.arrays import Ints, numbered, sorted_order
-from totalorder.sequencer.wire.stamps import StampRows
-from totalorder.sequencer.working_copy import WorkingCopy
+from totalorder.sequencer.tally import Events
+from totalorder.sequencer.wire.arrays import Ints, numbered, present, sorted_order
+from totalorder.sequencer.wire.stamps import KafkaTopic, Source, StampedBatch, StampRows
+
+_NONE = np.zeros(0, dtype=np.int64)
+
+
+class RunStart(NamedTuple):
+    """What the topic managers know before a run of `size` events, which follows position `g`.
+
+    `members` has the other members of each sequencing group that the batch's earlier runs do not describe. `forced`
+    has the entries that a topic's first event in the run must carry, and `rekey` makes that event a keyframe.
+    """
+
+    g: int
+    size: int
+    members: Mapping[int, Ints]
+    forced: Mapping[int, Ints]
+    rekey: Set[int]
+
+
+class TopicTable(NamedTuple):
+    """The topics that a batch's stamps can name, in ascending order of id, with their counters before the batch."""
+
+    id: Ints
+    name: Sequence[str]
+    partition: Ints
+    clock: Ints
+    last_g: Ints
 
 
 @dataclass(frozen=True, kw_only=True)
-class _Run:
-    """This shard's stamps for one run, in total order, with the metadata columns of the stamped events."""
+class Assignment:
+    """What the topic managers give the task that stamps a batch.
 
-    stamped: Stamped
-    topic: Ints
-    source: Ints
-    offset: Ints
-    crc: Ints
+    Attributes:
+        frontier: The batch's heading, without sources, rows and digests.
+        previous_digests: The digest of the previous batch, by stamps partition.
+        digests: The digest of this one.
+        events_digest: The digest of the events that were counted.
+        keyframe_every: See `EngineConfig`.
+        topics: The topics of the events, and the members of their groups.
+        topic_ids: The id of each topic of the tally.
+        kafka_topics: The Kafka topics by rank.
+        sources: The domain's event partitions as (rank, partition).
+        advanced: The indexes of those that the batch advances.
+        ends: The next offset of each of them.
+        source_indexes: The index into `sources` of each source of the tally.
+        runs: The start of each run that has events.
+    """
 
-
-class Stamper:
-    """Advances the counters of all topics during one batch, and collects the stamps of this shard's topics."""
-
-    def __init__(self, hot: Hot, working: WorkingCopy) -> None:
-        self.g = hot.g
-        self.clocks = hot.clocks.copy()
-        self.last_g = hot.last_g.copy()
-        self._owed: dict[int, Set[int]] = dict(hot.owed)
-        self.rekey = set(hot.rekey)
-        self.opening = set(hot.opening)
-        self._recency = Recency.of(self.last_g)
-        self._runs: list[_Run] = []
-        self._working = working
-        self._room = [self.clocks, self.last_g, *self._recency[1:]]
-        self.grow()
-
-    def grow(self) -> None:
-        """Adds counters for new topics. The arrays have spare capacity, because any request may add more topics."""
-        size = len(self._working.topics)
-        if size == len(self.clocks):
-            return
-        assert size > len(self.clocks), "topic ids are never freed"
-        if size > len(self._room[0]):
-            none = np.zeros(max(size, 2 * len(self.clocks)) - len(self.clocks), dtype=np.int64)
-            self._room = [np.append(column[: len(self.clocks)], none) for column in self._room]
-        self.clocks, self.last_g, older, newer = (column[:size] for column in self._room)
-        self._recency = Recency(self._recency.head, older, newer)
-
-    def apply(self, changed: GroupChange) -> None:
-        """Records the entries and keyframes that a group change requires in each topic's next event."""
-        for topic, peers in changed.owed.items():
-            owed = self._owed.get(topic, _NOTHING)
-            if not isinstance(owed, set):  # shared with the previous state, so copy it on the first change
-                owed = self._owed[topic] = set(owed)
-            owed |= peers
-        self.rekey |= changed.shrunk
-        self.opening |= changed.opened
-
-    def owed(self) -> Mapping[int, frozenset[int]]:
-        """Returns the required entries that are still pending after the batch."""
-        return {topic: frozenset(peers) for topic, peers in self._owed.items()}
-
-    def position(self) -> int:
-        """Allocates the next position in the total order for something other than an event."""
-        self.g += 1
-        return self.g
-
-    def stamp(self, *, rows: Ints, topic: Ints, source: Ints, offset: Ints, crc: Ints) -> None:
-        """Stamps a run of events: these rows of the batch's columns, which must be in total order."""
-        distinct, of_group = numbered(topic[rows], size=len(self.clocks))
-        groups = self._groups(distinct)
-        every = self._working.config.keyframe_every
-        stamped = stamp_run(of_group, groups, every, self.g, self.clocks, self.last_g, self._recency)
-        before, self.g = self.g, self.g + len(rows)
-        if len(stamped.g):
-            assert before < stamped.g[0] <= stamped.g[-1] <= self.g, "a stamp lies outside the positions of its run"
-        assert stamped.entry_start[-1] == len(stamped.entry_topic), "a run's entries do not match its rows"
-        own = distinct[groups.own].tolist()
-        for number in own:
-            self._owed.pop(number, None)
-        self.opening.difference_update(own)
-        self.rekey.difference_update(own)
-        self.rekey.update(distinct[groups.own & stamped.rekey].tolist())
-        row = rows[stamped.row]
-        self._runs.append(_Run(stamped=stamped, topic=topic[row], source=source[row], offset=offset[row], crc=crc[row]))
-
-    def _groups(self, distinct: Ints) -> Groups:
-        """Returns the sequencing groups of these topics and the entries that their next events must carry."""
-        topics, working, config = distinct.tolist(), self._working, self._working.config
-        own = np.fromiter(map(working.partition_of.__getitem__, topics), np.int64) % config.shards == config.shard
-        members, forced = [_NONE] * len(topics), [_NONE] * len(topics)
-        for row in np.flatnonzero(own).tolist():
-            members[row], forced[row] = working.members(topics[row]), self._forced(topics[row])
-        rekey = np.fromiter(map(self.rekey.__contains__, topics), np.bool_)
-        return Groups.of(distinct, own=own, rekey=rekey, members=members, forced=forced, topics=len(self.clocks))
-
-    def _forced(self, topic: int) -> Ints:
-        forced = self._owed.get(topic, _NOTHING)
-        if topic in self.opening:
-            forced = forced | self._working.together(topic)
-        return np.array(sorted(forced), dtype=np.int64)
-
-    def rows(self) -> dict[int, StampRows]:
-        """Returns the rows of each stamps partition. `source` is still an index into the state's sources."""
-        if not self._runs:
-            return {}
-        whole = _whole(self._runs)
-        order = sorted_order(whole.topic, size=len(self.clocks))
-        distinct, index = numbered(whole.topic[order], size=len(self.clocks))
-        of_topic = [self._working.partition_of[topic] for topic in distinct.tolist()]
-        partitions = np.array(of_topic, dtype=np.int64)[index]
-        return {
-            partition: _taken(whole, order[partitions == partition]) for partition in np.unique(partitions).tolist()
-        }
+    frontier: StampedBatch
+    previous_digests: Mapping[int, str]
+    digests: Mapping[int, str]
+    events_digest: bytes
+    keyframe_every: int
+    topics: TopicTable
+    topic_ids: Ints
+    kafka_topics: Sequence[KafkaTopic]
+    sources: Sequence[tuple[int, int]]
+    advanced: Ints
+    ends: Ints
+    source_indexes: Ints
+    runs: Sequence[RunStart]
 
 
-_NONE = np.zeros(0, dtype=np.int64)
-_NOTHING: frozenset[int] = frozenset()
+def stamp(events: Events, assignment: Assignment, *, version: int = 5) -> tuple[StampedBatch, ...]:
+    """Returns the batch for each stamps partition. In `version` 4, its digest hashes its content.
+
+    Raises StateError if the events are not those that were counted.
+    """
+    frontier, topics = assignment.frontier, assignment.topics
+    if events.digest != assignment.events_digest:
+        raise StateError(
+            f"Replayed batch differs: cut {frontier.cut} was read twice, and gave different events",
+            remedy="Log compaction may have removed its records. Set min.compaction.lag.ms of compacted event topics "
+            "above the job's longest downtime, and start the job again",
+        )
+    advanced = map(assignment.sources.__getitem__, assignment.advanced.tolist())
+    sources = tuple(Source(*assignment.kafka_topics[rank], partition) for rank, partition in advanced)
+    frontier = replace(frontier, sources=sources, ends=tuple(assignment.ends.tolist()))
+    rows = _rows(events, assignment) if assignment.runs else {}
+
+    def batch_of(partition: int, own: StampRows) -> StampedBatch:
+        ids = present(own.topic, own.entry_topic, size=int(topics.id.max(initial=0)) + 1)
+        stamped = replace(
+            frontier,
+            partition=partition,
+            names=dict(
+                zip(ids.tolist(), map(topics.name.__getitem__, topics.id.searchsorted(ids).tolist()), strict=True)
+            ),
+            rows=own,
+            previous_digest=assignment.previous_digests[partition],
+            digest=assignment.digests[partition],
+        )
+        return stamped.sealed() if version == 4 else stamped.with_checksum()
+
+    return tuple(batch_of(partition, rows.get(partition, frontier.rows)) for partition in range(frontier.partitions))
 
 
-def _whole(runs: list[_Run]) -> StampRows:
-    """Returns the rows of all runs, in total order."""
-    stamped = [run.stamped for run in runs]
+def _rows(events: Events, assignment: Assignment) -> dict[int, StampRows]:
+    """Returns the rows of each stamps partition that has any."""
+    topics, topic = assignment.topics, assignment.topic_ids[events.topic]
+    size = int(topics.id[-1]) + 1
+    stamped = _stamped_runs(topic, assignment, size)
     lengths = np.concatenate([np.diff(part.entry_start) for part in stamped])
-    return StampRows(
-        topic=np.concatenate([run.topic for run in runs]),
-        n=np.concatenate([part.n for part in stamped]),
-        g=np.concatenate([part.g for part in stamped]),
-        source=np.concatenate([run.source for run in runs]),
-        offset=np.concatenate([run.offset for run in runs]),
-        crc=np.concatenate([run.crc for run in runs]),
+    whole = StampRows(
+        topic=topic,
+        n=_joined([part.n for part in stamped]),
+        g=np.concatenate([np.arange(run.g + 1, run.g + 1 + run.size) for run in assignment.runs]),
+        source=assignment.advanced.searchsorted(assignment.source_indexes)[events.source],
+        offset=events.offset,
+        crc=events.crc.astype(np.int64),
         keyframe=np.concatenate([part.keyframe for part in stamped]),
         entry_start=np.append(0, np.cumsum(lengths)),
-        entry_topic=np.concatenate([part.entry_topic for part in stamped]),
-        entry_n=np.concatenate([part.entry_n for part in stamped]),
+        entry_topic=_joined([part.entry_topic for part in stamped]),
+        entry_n=_joined([part.entry_n for part in stamped]),
     )
+    order = sorted_order(topic, size=size)
+    of_topic = topics.partition[topics.id.searchsorted(assignment.topic_ids)]
+    partitions = of_topic[events.topic[order]]
+    return {one: _taken(whole, order[partitions == one], lengths) for one in np.unique(of_topic).tolist()}
 
 
-def _taken(rows: StampRows, order: Ints) -> StampRows:
-    lengths = np.diff(rows.entry_start)[order]
+def _stamped_runs(topic: Ints, assignment: Assignment, size: int) -> list[Stamped]:
+    """Runs the kernel over each run. `topic` has each event's topic id, and all ids are below `size`."""
+    clocks, last_g = np.zeros((2, size), dtype=np.int64)
+    clocks[assignment.topics.id], last_g[assignment.topics.id] = assignment.topics.clock, assignment.topics.last_g
+    recency = Recency.of(last_g)
+    members: dict[int, Ints] = {}
+    stamped, done = [], 0
+    for run in assignment.runs:
+        members |= run.members
+        distinct, of_group = numbered(topic[done : done + run.size], size=size)
+        listed = distinct.tolist()
+        groups = Groups.of(
+            distinct,
+            rekey=np.fromiter(map(run.rekey.__contains__, listed), np.bool_),
+            members=list(map(members.__getitem__, listed)),
+            forced=[run.forced.get(one, _NONE) for one in listed],
+            topics=size,
+        )
+        stamped.append(stamp_run(of_group, groups, assignment.keyframe_every, run.g, clocks, last_g, recency))
+        done += run.size
+    assert done == len(topic), "the runs do not cover the batch's events"
+    return stamped
+
+
+def _joined(parts: Sequence[Ints]) -> Ints:
+    return parts[0] if len(parts) == 1 else np.concatenate(parts)
+
+
+def _taken(rows: StampRows, order: Ints, lengths: Ints) -> StampRows:
     return StampRows(
         topic=rows.topic[order],
         n=rows.n[order],
@@ -152,7 +172,7 @@ def _taken(rows: StampRows, order: Ints) -> StampRows:
         offset=rows.offset[order],
         crc=rows.crc[order],
         keyframe=rows.keyframe[order],
-        entry_start=np.append(0, np.cumsum(lengths)),
+        entry_start=np.append(0, np.cumsum(lengths[order])),
         entry_topic=gather(order, rows.entry_start, rows.entry_topic),
         entry_n=gather(order, rows.entry_start, rows.entry_n),
     )

@@ -162,9 +162,9 @@ class WorkingCopy:
         return found
 
     def regroup(self, former: tuple[int, ...], topics: tuple[int, ...]) -> GroupChange:
-        """Updates the sequencing groups of the shard's topics when a subscription's topics change."""
+        """Updates the sequencing groups when a subscription's topics change."""
         own = self._own()
-        touched = [topic for topic in {*former, *topics} if self.owns(topic)]
+        touched = {*former, *topics}
         for topic in touched:
             if topic not in own.rows:
                 own.rows[topic] = dict(own.counts.get(topic, {}))
@@ -183,7 +183,7 @@ class WorkingCopy:
         return changed
 
     def members(self, topic: int) -> Ints:
-        """Returns the other members of the sequencing group of one of the shard's topics, sorted by id."""
+        """Returns the other members of a topic's sequencing group, sorted by id."""
         found = self._members.get(topic)
         if found is None:
             row = self.counts.get(topic)
@@ -193,12 +193,8 @@ class WorkingCopy:
         return found
 
     def together(self, topic: int) -> frozenset[int]:
-        """Returns every topic that shares a live subscription with one of the shard's topics."""
+        """Returns every topic that shares a live subscription with this one."""
         return frozenset(self.counts.get(topic, ()))
-
-    def owns(self, topic: int) -> bool:
-        """Whether this shard stamps a topic."""
-        return self.partition_of[topic] % self.config.shards == self.config.shard
 
     def source(self, index: int) -> Source:
         """Returns the event partition with this index."""

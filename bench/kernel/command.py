@@ -90,7 +90,6 @@ def _as_groups(members: list[Ints]) -> Groups:
     size = len(members)
     return Groups.of(
         np.arange(size, dtype=np.int64),
-        own=np.ones(size, dtype=np.bool_),
         rekey=np.zeros(size, dtype=np.bool_),
         members=members,
         forced=[members[0][:0]] * size,

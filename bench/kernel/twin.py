@@ -13,18 +13,15 @@ class PlainStamper:
     clocks: list[int]
     last_g: list[int]
     g: int = 0
-    own: frozenset[int] | None = None
-    """The topics to stamp, or None for all."""
     forced: dict[int, Sequence[int]] = field(default_factory=dict)
     rekey: set[int] = field(default_factory=set)
 
     def stamp(self, topics: Sequence[int]) -> Iterator[tuple[int, int, int, bool, dict[int, int]]]:
-        """Yields (topic, n, g, keyframe, entries) for each event whose topic is in `own`."""
+        """Yields (topic, n, g, keyframe, entries) for each event."""
         for topic in topics:
             self.g += 1
             self.clocks[topic] += 1
-            if self.own is None or topic in self.own:
-                yield self._stamped(topic)
+            yield self._stamped(topic)
             self.last_g[topic] = self.g
 
     def _stamped(self, topic: int) -> tuple[int, int, int, bool, dict[int, int]]:

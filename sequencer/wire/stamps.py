@@ -168,6 +168,19 @@ class StampedBatch:
     rows: StampRows
     previous_digest: str
     digest: str = field(default="")
+    """Chains the batches: a hash of the previous digest and the batch's input, or in format 4 its content."""
+    checksum: str = ""
+    """Hashes the digest and the content. Format 4 has none."""
+
+    @property
+    def version(self) -> int:
+        """The format in which the batch is written."""
+        return 5 if self.checksum else 4
+
+    @property
+    def is_intact(self) -> bool:
+        """Whether the content matches its hash."""
+        return self.with_checksum().checksum == self.checksum if self.checksum else self.compute_digest() == self.digest
 
     @property
     def next_offsets(self) -> dict[Source, int]:
@@ -175,8 +188,13 @@ class StampedBatch:
         return dict(zip(self.sources, self.ends, strict=True))
 
     def sealed(self) -> "StampedBatch":
-        """Returns a copy with the digest filled in."""
-        return replace(self, digest=self.compute_digest())
+        """Returns a copy in format 4, with the digest filled in."""
+        return replace(self, digest=self.compute_digest(), checksum="")
+
+    def with_checksum(self) -> "StampedBatch":
+        """Returns a copy in format 5, with the checksum filled in. The digest must be set."""
+        both = (self.digest + self.compute_digest()).encode()
+        return replace(self, checksum=hashlib.blake2b(both, digest_size=DIGEST_BYTES).hexdigest())
 
     def compute_digest(self) -> str:
         """Returns a 16-byte BLAKE2b hash, in hex, of the previous digest and the decoded content, not its encoding."""

@@ -50,7 +50,9 @@ from totalorder.sequencer.wire.limits import (
 from totalorder.sequencer.wire.safe_json import affordable, number, parse_json, text
 from totalorder.sequencer.wire.stamps import DIGEST_BYTES, KafkaTopic, Source, StampedBatch, StampRows
 
-VERSION = 4
+VERSION = 5
+_READ_VERSIONS = (b"4", b"5")
+"""Format 5 adds the checksum to the directory."""
 KIND = "stamps"
 _LEVEL, _LEVEL_OF_SMALL, _SMALL = 3, 6, 1 << 14
 """The zstd levels for large and small records, and the size in bytes up to which a record is small.
@@ -118,7 +120,9 @@ def encode_stamps(stamped: StampedBatch, max_part_bytes: int = MAX_PART_BYTES) -
         raise LimitExceeded(
             f"Batch is too large: batch {stamped.batch} needs {len(values)} parts", remedy="Lower max_events_per_batch"
         )
-    record = partial(WireRecord.of, kind=KIND, version=VERSION, incarnation=stamped.incarnation, batch=stamped.batch)
+    record = partial(
+        WireRecord.of, kind=KIND, version=stamped.version, incarnation=stamped.incarnation, batch=stamped.batch
+    )
     return tuple(record(value, part=part, parts=len(values)) for part, value in enumerate(values))
 
 
@@ -248,7 +252,9 @@ def _totals(column: Ints) -> Ints:
 
 
 def _directory(stamped: StampedBatch, rows: StampRows, used: Ints, base: Ints) -> dict[str, Any]:
-    return {name: getattr(stamped, name) for name in _SCALARS} | {
+    return {
+        **{name: getattr(stamped, name) for name in _SCALARS},
+        **({"checksum": stamped.checksum} if stamped.checksum else {}),
         "kafka_topics": _kafka_topics(stamped),
         "sources": len(stamped.sources),
         "ids": differences(used, 0).tolist(),
@@ -356,7 +362,7 @@ class StampsAssembler:
             except WireError as error:
                 why = error
                 continue
-            if not has_rows or whole.compute_digest() == whole.digest:
+            if not has_rows or whole.is_intact:
                 self.began_at = attempt.offset
                 return whole
         raise why
@@ -411,10 +417,10 @@ class StampsAssembler:
             raise self._error("it has no header kind=stamps")
         if headers.get("version") == b"2":
             raise _outdated()
-        if headers.get("version") != str(VERSION).encode():
+        if headers.get("version") not in _READ_VERSIONS:
             raise WireError(
                 f"Unsupported stamps format: the record has version {headers.get('version')!r}, but this release "
-                f"reads {VERSION}",
+                f"reads 4 and {VERSION}",
                 remedy="Upgrade totalorder for this process",
             )
         try:
@@ -430,13 +436,13 @@ class StampsAssembler:
 
 
 def _outdated() -> UpgradeNeeded:
-    return UpgradeNeeded(f"Outdated stamps format: the record has version 2, but this release reads {VERSION}")
+    return UpgradeNeeded(f"Outdated stamps format: the record has version 2, but this release reads 4 and {VERSION}")
 
 
 def _frame(part: StampedBatch) -> tuple[object, ...]:
     """Returns the fields that must be equal in all parts of a batch. The digest covers only one copy of them."""
     scalars = tuple(getattr(part, name) for name in _SCALARS)
-    return (*scalars, part.sources, part.ends)
+    return (*scalars, part.checksum, part.sources, part.ends)
 
 
 def _joined(parts: list[StampRows]) -> StampRows:
@@ -618,8 +624,10 @@ def _scalars(directory: Mapping[str, Any]) -> dict[str, Any]:
         raise ValueError("partition numbers are out of range")
     if max(scalars["g"], scalars["control_g"]) > MAX_COUNT or scalars["time_ms"] > MAX_TIME_MS:
         raise ValueError("g, control_g or time_ms is out of range")
-    if len(scalars["digest"]) != 2 * DIGEST_BYTES:
-        raise ValueError("the digest has the wrong length")
+    if "checksum" in directory:
+        scalars["checksum"] = text(directory["checksum"])
+    if any(len(scalars[name]) != 2 * DIGEST_BYTES for name in scalars.keys() & {"digest", "checksum"}):
+        raise ValueError("the digest or the checksum has the wrong length")
     return scalars
 
 

@@ -24,7 +24,6 @@ class Run(TypedDict):
     """One run's events and the state of their topics."""
 
     events: list[int]
-    own: set[int]
     rekey: set[int]
     forced: dict[int, list[int]]
 
@@ -49,7 +48,6 @@ def runs(draw: st.DrawFn) -> tuple[list[list[int]], int, list[Run]]:
         listed.append(
             {
                 "events": events,
-                "own": draw(st.sets(present)),
                 "rekey": draw(st.sets(present)),
                 "forced": draw(st.dictionaries(present, st.sets(number, max_size=6).map(sorted), max_size=3)),
             }
@@ -63,27 +61,22 @@ def runs(draw: st.DrawFn) -> tuple[list[list[int]], int, list[Run]]:
 def test_kernel_matches_the_reference(drawn: tuple[list[list[int]], int, list[Run]]) -> None:
     members, every, listed = drawn
     topics = len(members)
-    twin = PlainStamper(
-        members=dict(enumerate(members)), every=every, clocks=[0] * topics, last_g=[0] * topics, own=frozenset()
-    )
+    twin = PlainStamper(members=dict(enumerate(members)), every=every, clocks=[0] * topics, last_g=[0] * topics)
     clocks, last_g = np.zeros(topics, dtype=np.int64), np.zeros(topics, dtype=np.int64)
     recency, g = Recency.of(last_g), 0
     for run in listed:
-        events, own, rekey, forced = run["events"], run["own"], run["rekey"], run["forced"]
-        twin.own, twin.rekey = frozenset(own), rekey & own
-        twin.forced = {topic: peers for topic, peers in forced.items() if topic in own}
+        events, rekey, forced = run["events"], run["rekey"], run["forced"]
+        twin.rekey, twin.forced = set(rekey), dict(forced)
         distinct, of_group = np.unique(column(events), return_inverse=True)
         numbers = distinct.tolist()
         groups = Groups.of(
             distinct,
-            own=np.array([topic in own for topic in numbers]),
             rekey=np.array([topic in rekey for topic in numbers]),
             members=[column(members[topic]) for topic in numbers],
             forced=[column(forced.get(topic, [])) for topic in numbers],
             topics=topics,
         )
         stamped = stamp_run(of_group, groups, every, g, clocks, last_g, recency)
-        g += len(events)
         got: list[Plain] = []
         for at in range(len(stamped.n)):
             start, end = stamped.entry_start[at : at + 2]
@@ -91,10 +84,10 @@ def test_kernel_matches_the_reference(drawn: tuple[list[list[int]], int, list[Ru
                 zip(stamped.entry_topic[start:end].tolist(), stamped.entry_n[start:end].tolist(), strict=True)
             )
             assert list(entries) == sorted(entries)
-            topic = events[int(stamped.row[at])]
-            got.append((topic, int(stamped.n[at]), int(stamped.g[at]), bool(stamped.keyframe[at]), entries))
+            got.append((events[at], int(stamped.n[at]), g + 1 + at, bool(stamped.keyframe[at]), entries))
+        g += len(events)
         assert got == list(twin.stamp(events))
-        assert {topic for topic, due in zip(numbers, stamped.rekey, strict=True) if due and topic in own} == twin.rekey
+        assert {topic for topic, due in zip(numbers, stamped.rekey, strict=True) if due} == twin.rekey & {*numbers}
         assert (clocks.tolist(), last_g.tolist(), g) == (twin.clocks, twin.last_g, twin.g)
         assert listed_topics(recency) == listed_topics(Recency.of(last_g))
 
@@ -126,7 +119,6 @@ def stamps_as_its_twin(members: list[list[int]], events: list[int], every: int) 
     topics = len(members)
     groups = Groups.of(
         np.arange(topics, dtype=np.int64),
-        own=np.ones(topics, dtype=np.bool_),
         rekey=np.zeros(topics, dtype=np.bool_),
         members=[column(peers) for peers in members],
         forced=[column([])] * topics,
@@ -151,7 +143,7 @@ warm()
 size = 4_000_000
 none = np.zeros(1, dtype=np.int64)
 yes = np.ones(1, dtype=np.bool_)
-groups = Groups.of(none, own=yes, rekey=~yes, members=[none[:0]], forced=[none[:0]], topics=1)
+groups = Groups.of(none, rekey=~yes, members=[none[:0]], forced=[none[:0]], topics=1)
 signal.signal(signal.SIGALRM, signal.default_int_handler)
 try:
     signal.setitimer(signal.ITIMER_REAL, 0.005)
