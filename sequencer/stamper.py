@@ -77,13 +77,13 @@ class Assignment:
     runs: Sequence[RunStart]
 
 
-def stamp(events: Events, assignment: Assignment, *, version: int = 5) -> tuple[StampedBatch, ...]:
+def stamp(events: Events | None, assignment: Assignment, *, version: int = 5) -> tuple[StampedBatch, ...]:
     """Returns the batch for each stamps partition. In `version` 4, its digest hashes its content.
 
     Raises StateError if the events are not those that were counted.
     """
     frontier, topics = assignment.frontier, assignment.topics
-    if events.digest != assignment.events_digest:
+    if events is None or events.digest != assignment.events_digest:
         raise StateError(
             f"Replayed batch differs: cut {frontier.cut} was read twice, and gave different events",
             remedy="Log compaction may have removed its records. Set min.compaction.lag.ms of compacted event topics "

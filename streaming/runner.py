@@ -23,7 +23,7 @@ from totalorder.jobs.reading.reader import check_job_settings
 from totalorder.jobs.spark.session import is_hosted, prepare, quietly, start_session, stop_session
 from totalorder.jobs.spark.stall_detector import StallDetector
 from totalorder.jobs.spark.watchdog import Status, Watchdog, ask
-from totalorder.jobs.spark.worker_errors import error_from, explained, failure_message, text_of
+from totalorder.jobs.spark.worker_errors import error_from, explained, text_of
 from totalorder.jobs.storage.checkpoint_lock import LOCK, CheckpointLock
 from totalorder.jobs.storage.files import CopyingStore, FileStore, HadoopStore, files_of
 from totalorder.jobs.topics.stop_note import write_note
@@ -374,8 +374,7 @@ class Sequencer:
             self._runner.check_ready(query)
             return True
         self._require_current()
-        failure = query.exception()
-        text = failure_message(failure) if failure is not None else "the query ended without an error"
+        text = self._runner.failure_text(query)
         # A topic change may be the cause. A batch replayed without that topic must match the stamps already written.
         before = self._keeper.record
         if not self._broker.answers(self._keeper.refresh_before_restart):

@@ -9,7 +9,7 @@ import pickle
 import shutil
 import tempfile
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
@@ -19,8 +19,8 @@ from totalorder.streaming.checkpoint.domain_record import DomainRecord
 _RECORD, _FIGURES, _CHANGED = "domain.json", "looks.json", "topics-changed"
 _SEED, _LOGGED_END, _LIMIT = "seed", "logged-end.json", "limit"
 _ALL_LIVE = "all-live"
-READ, ROWS, _CORES = "read", "rows", "cores"
-_READ_TIMEOUT_S, _READ_POLL_S = 120.0, 0.002
+READ, TALLIES, _TASKS = "read", "tallies", "tasks"
+_READ_POLL_S = 0.01
 PERMIT_REQUEST, PERMIT = "permit-request", "permit"
 _PERMIT_POLLS, _PERMIT_POLL_S = 300_000, 0.001
 """The wait counts polls, so that the time for which the process was frozen does not end it."""
@@ -112,16 +112,16 @@ class SourceMailbox:
         """The latest value of `give_awaited`, or True before the first."""
         return not (self.folder / _ALL_LIVE).exists()
 
-    def give_cores(self, cores: int) -> None:
-        """Passes on the number of the executors' cores, or 0 when the driver no longer runs reads."""
-        self._write(_CORES, str(cores))
+    def give_tasks(self, tasks: int) -> None:
+        """Passes on how many tasks a stage should have."""
+        self._write(_TASKS, str(tasks))
 
-    def cores(self) -> int:
-        """Returns the latest value of `give_cores`, or 0."""
-        return self._number(_CORES, 0)
+    def tasks(self) -> int:
+        """Returns the latest value of `give_tasks`, or 1."""
+        return self._number(_TASKS, 1)
 
     def put(self, name: str, message: tuple[int, list[bytes]]) -> None:
-        """Sends a cut's number with its read plans (READ) or its rows (ROWS), or a message of `await_permit`."""
+        """Sends a cut's number with a message of `read_on_executors` or `await_permit`."""
         self._write(name, pickle.dumps(message))
 
     def take(self, name: str) -> tuple[int, list[bytes]] | None:
@@ -134,11 +134,13 @@ class SourceMailbox:
         return message
 
     def read_on_executors(self, cut: int, plans: list[bytes]) -> list[bytes]:
-        """Has the driver run a cut's read plans. Returns their rows, or none after a failure or a timeout."""
+        """Has the driver read the cuts up to `cut`. Returns their tallies as rows, or none after a failure.
+
+        The driver's watchdog bounds the wait.
+        """
         self.put(READ, (cut, plans))
-        until_s = time.monotonic() + _READ_TIMEOUT_S
-        while self.cores() and time.monotonic() < until_s:
-            if (response := self.take(ROWS)) is not None and response[0] == cut:
+        while self.folder.exists():
+            if (response := self.take(TALLIES)) is not None and response[0] == cut:
                 return response[1]
             time.sleep(_READ_POLL_S)
         return []
@@ -160,15 +162,13 @@ class SourceMailbox:
                 remedy="Check the checkpoint's storage. It is safe to restart",
             )
 
-    def give_seeds(self, seeds: Sequence[bytes]) -> None:
-        """Passes on the initial states that the first batch of a recovered checkpoint carries to the shards."""
-        for shard, data in enumerate(seeds):
-            (self.folder / f"{_SEED}-{shard}").write_bytes(data)
+    def give_seed(self, seed: bytes) -> None:
+        """Passes on the initial state that the first batch of a recovered checkpoint carries to the operator."""
+        self._write(_SEED, seed)
 
-    def seeds(self) -> list[bytes]:
-        """Returns the initial states in shard order."""
-        found = sorted(self.folder.glob(f"{_SEED}-*"), key=lambda path: int(path.name.partition("-")[2]))
-        return [path.read_bytes() for path in found]
+    def seed(self) -> bytes | None:
+        """Returns the initial state, if there is one."""
+        return (self.folder / _SEED).read_bytes() if (self.folder / _SEED).exists() else None
 
     def report_topics_changed(self) -> None:
         """Makes the driver check the topics now instead of at its next poll. The source calls this."""

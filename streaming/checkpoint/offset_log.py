@@ -1,4 +1,4 @@
-"""A batch's entry in Spark's write-ahead log: its end offsets, and the offset samples that divide it into slices.
+"""A trigger's entry in Spark's write-ahead log: each batch's end offsets, and the samples that divide it into slices.
 
 The stored format calls an offset sample a "look". A "place" is a partition's index in the list of all partitions.
 """
@@ -6,7 +6,7 @@ The stored format calls an offset sample a "look". A "place" is a partition's in
 import base64
 import struct
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
 from itertools import accumulate, chain, pairwise, starmap
 from typing import Any, NamedTuple, Self
@@ -25,6 +25,10 @@ Ints = npt.NDArray[np.int64]
 
 VERSION = 3
 """Version 3 is version 2 with packed samples. Both come from the slice log. Version 1 is replayed by its own rule."""
+SEVERAL = 4
+"""The version of an entry that lists the entries of several cuts."""
+MAX_CUTS = 64
+"""The maximum number of cuts in a trigger."""
 MAX_PLACES = 100_000
 """The maximum number of partitions in a domain."""
 MAX_SAMPLES = 20_000
@@ -39,6 +43,7 @@ MAX_OFFSET = 2**53
 _FIELDS = {
     1: frozenset({"version", "cut", "order", "ends", "looks"}),
     **dict.fromkeys((2, 3), frozenset({"version", "cut", "topic_order", "ends", "looks", "times"})),
+    SEVERAL: frozenset({"version", "cuts"}),
 }
 _REMEDY = "Restore the checkpoint from a backup, or rebuild it with `totalorder recover`"
 _PACKED_HEAD = struct.Struct("<IIBBB")
@@ -127,6 +132,7 @@ class BatchEnd:
             slice contains the records between the last sample and `ends`.
         times: The time of each slice in the slice log, or None in version 1.
         topic_order: From version 2, the tie-breaking topic list.
+        earlier: The ends of the trigger's earlier batches, if this one is the last of several.
     """
 
     cut: int
@@ -135,11 +141,19 @@ class BatchEnd:
     looks: SampleColumns = field(default_factory=SampleColumns)
     times: tuple[int, ...] | None = None
     topic_order: tuple[str, ...] = ()
+    earlier: tuple[Self, ...] = ()
 
     def __post_init__(self) -> None:
-        problem = _problem_of_ends(self) or _problem_of_samples(self) or _problem_of_times(self)
+        problem = (
+            _problem_of_ends(self) or _problem_of_samples(self) or _problem_of_times(self) or _problem_of_cuts(self)
+        )
         if problem:
             raise StateError(f"Invalid batch offsets: {problem}", remedy=_REMEDY)
+
+    @cached_property
+    def cuts(self) -> tuple[Self, ...]:
+        """The ends of the trigger's batches in order, each by itself."""
+        return (*self.earlier, replace(self, earlier=())) if self.earlier else (self,)
 
     @cached_property
     def flat(self) -> Ints:
@@ -162,6 +176,8 @@ class BatchEnd:
 
     def encode(self) -> dict[str, Any]:
         """Returns the JSON representation for Spark's log. Each time is the difference from the previous one."""
+        if self.earlier:
+            return {"version": SEVERAL, "cuts": [end.encode() for end in self.cuts]}
         version = 1 if self.times is None else 2 if len(self.looks.places) <= MAX_LISTED else VERSION
         slices = {"topic_order": list(self.topic_order), "times": np.diff(self.times or (), prepend=0).tolist()}
         return {
@@ -180,11 +196,14 @@ class BatchEnd:
         if type(content["version"]) is not int or content["version"] not in _FIELDS:
             raise StateError(
                 f"Unsupported checkpoint version: {where} has version {content['version']!r:.40}; this release reads "
-                f"versions 1 to {VERSION}",
+                f"versions 1 to {SEVERAL}",
                 remedy="Run the release that wrote it, or one that converts this version according to its CHANGELOG",
             )
         try:
-            return cls(**_checked(content))
+            if content["version"] != SEVERAL:
+                return cls(**_checked(content))
+            *earlier, last = (cls(**_checked(one)) for one in _listed_cuts(content))
+            return replace(last, earlier=tuple(earlier))
         except (StateError, ValueError) as error:
             raise StateError(
                 f"Checkpoint file is damaged: {where} ({getattr(error, 'what', error)})", remedy=_REMEDY
@@ -208,6 +227,11 @@ class Advances(NamedTuple):
     slice_start: Ints
     source_index: Ints
     count: Ints  # type: ignore[assignment]
+
+
+def batches_of(begin: BatchEnd, end: BatchEnd) -> list[tuple[BatchEnd, BatchEnd]]:
+    """Returns the start and end of each batch of the trigger from `begin` to `end`."""
+    return list(pairwise((begin, *end.cuts)))
 
 
 def places_of(shape: Mapping[int, int]) -> list[tuple[int, int]]:
@@ -294,6 +318,18 @@ def _ints(values: npt.ArrayLike) -> Ints:
     return array
 
 
+def _listed_cuts(content: Mapping[str, Any]) -> list[Mapping[str, Any]]:
+    """Returns the entries that an entry of version `SEVERAL` lists. Raises ValueError."""
+    cuts = content.get("cuts")
+    if content.keys() != _FIELDS[SEVERAL] or not isinstance(cuts, list) or not 2 <= len(cuts) <= MAX_CUTS:
+        raise ValueError(f"'cuts' must be its only field, and list 2 to {MAX_CUTS} entries")
+    if not all(
+        isinstance(one, Mapping) and type(one.get("version")) is int and one["version"] in (2, 3) for one in cuts
+    ):
+        raise ValueError("a listed cut is not of version 2 or 3")
+    return cuts
+
+
 def _checked(content: Mapping[str, Any]) -> dict[str, Any]:
     """Returns the arguments for BatchEnd. Raises ValueError if a field is missing, unknown or of the wrong type."""
     if content.keys() != _FIELDS[content["version"]]:
@@ -370,4 +406,11 @@ def _problem_of_times(end: BatchEnd) -> str:
         return "a slice's time is missing or out of range"
     if end.order != -1 or len(set(end.topic_order)) < len(end.topic_order):
         return "the topic order is invalid"
+    return ""
+
+
+def _problem_of_cuts(end: BatchEnd) -> str:
+    """Describes the first problem in the trigger's earlier batches, or returns an empty string."""
+    if [one.cut for one in end.earlier] != list(range(end.cut - len(end.earlier), end.cut)):
+        return "the cuts of a trigger are not consecutive"
     return ""

@@ -104,11 +104,14 @@ def _one(batch: BatchProgress) -> dict[str, Any]:
     return {
         **{name: figures[name] for name in ("batch", "events", "controls", "unroutable", "unsigned")},
         "g": _range(figures["g_first"], figures["g_last"]),
+        **({"cuts": batch.cuts} if batch.cuts > 1 else {}),
         "trigger_ms": durations_ms.get("triggerExecution"),
         "plan_ms": durations_ms.get("queryPlanning"),
         "add_batch_ms": durations_ms.get("addBatch"),
         "log_ms": durations_ms.get("walCommit", 0) + durations_ms.get("commitOffsets", 0),
-        "events_per_s": round(1000 * figures["events"] / max(1, durations_ms.get("triggerExecution", 0))),
+        "events_per_s": round(
+            1000 * (batch.trigger_events or figures["events"]) / max(1, durations_ms.get("triggerExecution", 0))
+        ),
         **_sampling_fields([batch]),
         "looks_share": round(float(batch.looks.get("share", 0)), 3),
     }

@@ -4,7 +4,9 @@ import contextlib
 import threading
 import time
 from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from pyspark.sql import SparkSession
 from pyspark.sql.streaming.query import StreamingQuery
@@ -13,22 +15,30 @@ from structlog.typing import FilteringBoundLogger
 from totalorder.config import Settings
 from totalorder.errors import Error
 from totalorder.jobs.spark.watchdog import Watchdog
-from totalorder.jobs.spark.worker_errors import has_timed_out, is_refused_for_now, is_transient_failure, log_trace
+from totalorder.jobs.spark.worker_errors import (
+    failure_message,
+    has_timed_out,
+    is_refused_for_now,
+    is_transient_failure,
+    log_trace,
+)
 from totalorder.jobs.storage.files import FileStore, HadoopStore
 from totalorder.kafka.retry import RetryDeadline
 from totalorder.sequencer.wire.signing import Signatures
-from totalorder.streaming.checkpoint.directory import QUERY, logged_end, read_seeds
+from totalorder.streaming.checkpoint.directory import QUERY, logged_end, read_seed
 from totalorder.streaming.checkpoint.domain_record import DomainRecord
 from totalorder.streaming.checkpoint.mailbox import SourceMailbox
 from totalorder.streaming.checkpoint.replay import EarlierOutput
 from totalorder.streaming.checkpoint.runs import OwnRun, Run, path_of
-from totalorder.streaming.driver import permits
+from totalorder.streaming.driver import cuts_per_trigger, permits
 from totalorder.streaming.driver.batch_limit import next_limit
-from totalorder.streaming.driver.executor_reads import serve
 from totalorder.streaming.driver.record_keeper import RecordKeeper, first_names
 from totalorder.streaming.query.progress import BatchProgress, ProgressReader
 from totalorder.streaming.source.pace import INTERVAL_S
 from totalorder.streaming.source.settings import SourceSettings
+
+if TYPE_CHECKING:
+    from totalorder.streaming.query.sink import TriggerSink
 
 READY = "sequencer ready"
 """The log event that announces that the job can process its first batch."""
@@ -81,6 +91,7 @@ class QueryRunner:
         self._pace: str | None = None
         self._mailbox: SourceMailbox | None = None
         self._progress: ProgressReader | None = None
+        self._sink: TriggerSink | None = None
         self._has_worked = self._sink_timed_out = False
         self._restarts = RetryDeadline(_RESTARTS_S, apart_s=_RESTARTS_S)
 
@@ -95,14 +106,17 @@ class QueryRunner:
         """Starts the query and waits until it is ready, unless a stop was requested."""
         if self._stopping.is_set():
             return
-        from totalorder.streaming.query.plan import start_query  # Sampling must not wait for pandas and numba.
+        # Sampling must not wait for pandas and numba.
+        from totalorder.streaming.query.plan import sink_options, start_query
+        from totalorder.streaming.query.sink import TriggerSink
 
         self._spark, self._keeper = spark, keeper
         self._mailbox = SourceMailbox.make()
         self._mailbox.give_record(keeper.record)
         where = path_of(keeper.store, self._settings.checkpoint_dir)
         self._mailbox.give_logged_end(logged_end(keeper.store, where))
-        self._mailbox.give_seeds(read_seeds(keeper.store, keeper.record, where))
+        if (seed := read_seed(keeper.store, keeper.record, where)) is not None:
+            self._mailbox.give_seed(seed)
         self._mailbox.give_limit(next_limit(self._settings))
         if isinstance(run := keeper.store, OwnRun):
             run.confirm()  # A successor may have removed the files that were just read.
@@ -110,8 +124,15 @@ class QueryRunner:
             threading.Thread(
                 target=permits.serve, args=(run, self._mailbox), name="totalorder-permits", daemon=True
             ).start()
-        if (source := SourceSettings.of(self._settings, str(self._mailbox.folder))).reading_tasks is None:
-            threading.Thread(target=serve, args=(spark, source), name="totalorder-reads", daemon=True).start()
+        self._sink = TriggerSink(
+            spark,
+            SourceSettings.of(self._settings, str(self._mailbox.folder)),
+            signatures,
+            stamps_partitions=self._settings.stamps_partitions,
+            options=sink_options(self._settings, is_link_slow=self._sink_timed_out),
+        )
+        serve = partial(cuts_per_trigger.serve, spark.sparkContext, self._mailbox, self._sink.read)
+        threading.Thread(target=serve, name="totalorder-reads", daemon=True).start()
         with self._within("query start-up"):
             self.query = start_query(
                 spark,
@@ -121,7 +142,7 @@ class QueryRunner:
                 earlier=EarlierOutput(at_start=keeper.written, settings=self._settings),
                 signatures=signatures,
                 checkpoint=query_checkpoint(self._settings, keeper.store),
-                is_link_slow=self._sink_timed_out,
+                sink=self._sink,
             )
         self._progress = ProgressReader(self.query, self._mailbox.looks)
         self._await_ready(self.query)
@@ -157,7 +178,8 @@ class QueryRunner:
     def _adapt_limit(self, batch: BatchProgress) -> None:
         if self._mailbox is not None and batch.figures["is_batch"]:
             took_ms = batch.durations_ms.get("triggerExecution", 0)
-            limit = next_limit(self._settings, events=batch.figures["events"], took_ms=took_ms)
+            events = batch.trigger_events // batch.cuts
+            limit = next_limit(self._settings, events=events, took_ms=took_ms, cuts=batch.cuts)
             if limit != self._mailbox.limit(self._settings.max_events_per_batch):
                 self._mailbox.give_limit(limit)
 
@@ -185,6 +207,11 @@ class QueryRunner:
     def take_topics_changed(self) -> bool:
         """Returns whether the source has reported a topic change since the last call."""
         return self._mailbox is not None and self._mailbox.take_topics_changed()
+
+    def failure_text(self, query: StreamingQuery) -> str:
+        """Returns the message of the error that ended the query."""
+        failure = (self._sink.failure if self._sink else None) or query.exception()
+        return "the query ended without an error" if failure is None else failure_message(failure)
 
     def pause_or_raise(self, error: Error, text: str) -> None:
         """Pauses and returns if the query may be restarted, otherwise raises `error`. `text` is Spark's message."""
@@ -217,10 +244,13 @@ class QueryRunner:
         self.query = None
 
     def remove_mailbox(self) -> None:
-        """Deletes the files that the driver shares with the source."""
+        """Deletes the files that the driver shares with the source, and cancels the reads that it has requested."""
         if self._mailbox is not None:
             self._mailbox.remove()
             self._mailbox = None
+        if self._sink is not None:
+            self._sink.close()
+            self._sink = None
 
     def _await_ready(self, query: StreamingQuery) -> None:
         """Waits until the query is ready or has ended, a stop is requested, or the timeout expires."""

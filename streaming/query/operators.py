@@ -1,4 +1,4 @@
-"""Runs a shard's step under one of Spark's two stateful operators (ADR 26)."""
+"""Runs the step under one of Spark's two stateful operators (ADR 26)."""
 
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
@@ -13,7 +13,7 @@ from pyspark.sql.types import BinaryType, StructField, StructType
 from totalorder.jobs.spark.host import forget_zip_importers
 from totalorder.jobs.spark.worker_errors import limit_state_calls
 from totalorder.streaming.checkpoint.domain_record import Operator
-from totalorder.streaming.query.processor import OUTPUT, ShardPlan, ShardStep
+from totalorder.streaming.query.processor import OUTPUT, OperatorPlan, OperatorStep
 
 _STATE = StructType([StructField("bytes", BinaryType())])
 
@@ -27,17 +27,17 @@ def operator_conf(operator: Operator) -> dict[str, str]:
     return {"spark.sql.execution.arrow.maxRecordsPerBatch": "1"} if operator == "applyInPandasWithState" else {}
 
 
-def with_state(shards: GroupedData, plan: ShardPlan, operator: Operator) -> DataFrame:
-    """Runs the step for each shard and micro-batch."""
+def with_state(rows: GroupedData, plan: OperatorPlan, operator: Operator) -> DataFrame:
+    """Runs the step for each trigger. All rows are in one group."""
     if operator == "transformWithState":
-        return shards.transformWithStateInPandas(ShardProcessor(plan), OUTPUT, "update", "none")
-    step = ShardStep(plan)
+        return rows.transformWithStateInPandas(StepProcessor(plan), OUTPUT, "update", "none")
+    step = OperatorStep(plan)
 
-    def run(key: Any, rows: Iterable[pd.DataFrame], state: GroupState) -> Iterator[pd.DataFrame]:
-        yield step.run(int(key[0]), rows, GroupParts(state))
+    def run(_key: Any, frames: Iterable[pd.DataFrame], state: GroupState) -> Iterator[pd.DataFrame]:
+        yield step.run(frames, GroupParts(state))
         forget_zip_importers()  # A supplied session does not have the job's daemon, which does the same.
 
-    return shards.applyInPandasWithState(run, OUTPUT, "hot binary, cold binary", "update", "NoTimeout")
+    return rows.applyInPandasWithState(run, OUTPUT, "hot binary, cold binary", "update", "NoTimeout")
 
 
 class GroupParts:
@@ -61,11 +61,11 @@ class GroupParts:
         self._cold = data
 
 
-class ShardProcessor(StatefulProcessor):
+class StepProcessor(StatefulProcessor):
     """The step as a processor for transformWithState."""
 
-    def __init__(self, plan: ShardPlan) -> None:
-        self._step = ShardStep(plan)
+    def __init__(self, plan: OperatorPlan) -> None:
+        self._step = OperatorStep(plan)
 
     def init(self, handle: StatefulProcessorHandle) -> None:
         self._value = handle.getValueState("part", _STATE)
@@ -78,7 +78,7 @@ class ShardProcessor(StatefulProcessor):
         rows: Iterator[Any],
         timerValues: Any,  # noqa: ARG002, N803
     ) -> Iterator[pd.DataFrame]:
-        yield self._step.run(int(key[0]), rows, _ValueParts(self._value, self._client, int(key[0])))
+        yield self._step.run(rows, _ValueParts(self._value, self._client, int(key[0])))
 
 
 class _ValueParts:
@@ -86,7 +86,7 @@ class _ValueParts:
 
     The JVM sets up each state variable again for every batch, which costs more than using it, and a map variable costs
     twice as much as a value (ADR 9). Both parts therefore share one value variable. The hot part is stored under the
-    shard's grouping key, and the cold part under the key's bitwise complement, a negative number that no shard uses.
+    grouping key, and the cold part under its bitwise complement.
     """
 
     def __init__(self, value: ValueState, client: Any, key: int) -> None:

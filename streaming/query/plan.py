@@ -1,6 +1,4 @@
-"""Builds the query: read the source, copy its rows to every shard, run the engine and write to Kafka."""
-
-from collections.abc import Iterable
+"""Builds the query: the source, the stateful operator, and the sink that stamps and writes to Kafka."""
 
 from pyspark import Accumulator
 from pyspark.sql import (
@@ -23,15 +21,16 @@ from totalorder.streaming.checkpoint.mailbox import SourceMailbox
 from totalorder.streaming.checkpoint.replay import EarlierOutput
 from totalorder.streaming.query.columns import FIGURES
 from totalorder.streaming.query.operators import operator_conf, with_state
-from totalorder.streaming.query.processor import ShardPlan
+from totalorder.streaming.query.processor import OperatorPlan
 from totalorder.streaming.query.progress import OBSERVED
-from totalorder.streaming.query.shard_keys import shard_keys
+from totalorder.streaming.query.sink import TriggerSink
 from totalorder.streaming.query.warmup import warm
 from totalorder.streaming.source import datasource
 from totalorder.streaming.source.batches import TIME_MS
 from totalorder.streaming.source.settings import SourceSettings
 
-SHARD_KEY = "shard_key"
+_KEY = "shard_key"
+"""The grouping column, which is 0 in all rows. Checkpoints store its name."""
 
 
 def start_query(
@@ -43,7 +42,7 @@ def start_query(
     earlier: EarlierOutput,
     signatures: Signatures | None,
     checkpoint: str,
-    is_link_slow: bool = False,
+    sink: TriggerSink,
 ) -> StreamingQuery:
     """Starts the query on the control topic and the record's event topics. Later topics arrive through the mailbox."""
     session.apply(spark, session.query_conf(settings) | operator_conf(record.operator))
@@ -56,9 +55,8 @@ def start_query(
     )
     return (  # The Kafka sink ignores the statistics column.
         stamped_records.observe(OBSERVED, F.max(FIGURES).alias(FIGURES))
-        .writeStream.format("kafka")
+        .writeStream.foreachBatch(sink.write)
         .queryName(f"totalorder {settings.domain}")
-        .options(**sink_options(settings, is_link_slow=is_link_slow))
         .option("checkpointLocation", checkpoint)
         .outputMode("update")
         .trigger(processingTime=f"{settings.spark_trigger_ms} milliseconds")
@@ -77,13 +75,10 @@ def sequence(
     input_rows: Accumulator[int] | None,
 ) -> DataFrame:
     """Transforms the source's rows into rows with the schema `processor.OUTPUT`."""
-    keys = shard_keys(settings.shards)
-    plan = ShardPlan(
+    plan = OperatorPlan(
         config=record.engine_config(),
-        shard_of={key: shard for shard, key in enumerate(keys)},
         starts=record.starts,
         source=source,
-        tails=earlier.at_start.tails,
         earlier=earlier,
         fail_unroutable=settings.unroutable == "fail",
         signatures=signatures,
@@ -91,10 +86,8 @@ def sequence(
         claim=record.claim,
         input_rows=input_rows,
     )
-    if source.is_one_task:
-        rows = rows.coalesce(1)
-    keyed = to_shards(rows.withColumn(TIME_MS, batch_time_ms()), keys)
-    return with_state(keyed.groupBy(SHARD_KEY), plan, record.operator)
+    keyed = rows.coalesce(1).withColumn(TIME_MS, batch_time_ms()).withColumn(_KEY, F.lit(0))
+    return with_state(keyed.groupBy(_KEY), plan, record.operator)
 
 
 def batch_time_ms() -> Column:
@@ -104,12 +97,6 @@ def batch_time_ms() -> Column:
     higher-order function, which Spark interprets, keeps the generated code the same.
     """
     return F.unix_millis(F.get(F.transform(F.array(F.current_timestamp()), lambda time: time), F.lit(0)))
-
-
-def to_shards(rows: DataFrame, keys: Iterable[int]) -> DataFrame:
-    """Copies every row to each shard, because every shard keeps all the counters."""
-    first, *others = (F.lit(key) for key in keys)
-    return rows.withColumn(SHARD_KEY, F.explode(F.array(first, *others)) if others else first)
 
 
 def sink_options(settings: Settings, *, is_link_slow: bool = False) -> dict[str, str]:

@@ -1,21 +1,18 @@
-"""The step of a shard: it decodes input rows, calls `sequencer.step` and emits Kafka records."""
+"""The operator's step: it folds a trigger's cuts into the state, and emits Kafka records or stamping jobs."""
 
 import json
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from hashlib import blake2b
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 import pandas as pd
 from pyspark import Accumulator, TaskContext
 
-from totalorder.common.defects import defect_in
 from totalorder.errors import Error, StateError
-from totalorder.jobs.spark.worker_errors import STOPPED, WorkerFailure
-from totalorder.jobs.topics.output_tail import Tail, require_agreement, require_reached
-from totalorder.sequencer.batch import Batch
-from totalorder.sequencer.engine import Effects, initial_state, step
-from totalorder.sequencer.shards import with_counts
+from totalorder.jobs.spark.worker_errors import for_the_driver
+from totalorder.jobs.topics.output_tail import OutputTail
+from totalorder.sequencer.engine import Effects, can_fold, fold, initial_state, step, tally_in
 from totalorder.sequencer.snapshot import encode_parts
 from totalorder.sequencer.state import (
     Cold,
@@ -25,60 +22,45 @@ from totalorder.sequencer.state import (
     decode_hot,
     encode_cold,
     encode_hot,
+    with_counts,
 )
 from totalorder.sequencer.wire.control import Grant, Rejection, Retired, Skipped, answer_key, encode_answer
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.signing import Signatures
-from totalorder.sequencer.wire.stamps import Source
-from totalorder.sequencer.wire.stamps_codec import WireRecord, encode_stamps
-from totalorder.streaming.checkpoint.replay import EarlierOutput, require_identical
+from totalorder.sequencer.wire.stamps import Source, StampedBatch
+from totalorder.streaming.checkpoint.replay import EarlierOutput, require_continuation, stamps_version
 from totalorder.streaming.query.columns import FIGURES
-from totalorder.streaming.source.batches import CHUNK, TIME_MS, to_batch
-from totalorder.streaming.source.rows import InitialState, chunks_of, seed_in
+from totalorder.streaming.query.stages import KAFKA_COLUMNS, Record, StampingJob, encode_jobs, record_of, stamps_records
+from totalorder.streaming.source.batches import CHUNK, TIME_MS
+from totalorder.streaming.source.rows import InitialState, Tallied, batch_of, seed_in, tallied_in
 from totalorder.streaming.source.settings import SourceSettings
-from totalorder.streaming.source.shares import SHARE, joined
-
-MAX_NAMED_UNROUTABLE = 20
-"""How many unroutable events of a batch are logged by topic, partition and offset. All of them are counted."""
 
 _DIGEST_BYTES = 16
-remembered: dict[tuple[str, int], tuple[bytes, Cold]] = {}
-"""This worker's cache of the last cold state it read, with its digest, by checkpoint identity and shard."""
-_KAFKA_COLUMNS = {
-    "topic": "string",
-    "partition": "int",
-    "key": "binary",
-    "value": "binary",
-    "headers": "array<struct<key: string, value: binary>>",
-}
-OUTPUT_COLUMNS = _KAFKA_COLUMNS | {FIGURES: "string"}
+remembered: dict[str, tuple[bytes, Cold]] = {}
+"""This worker's cache of the last cold state it read, with its digest, by checkpoint identity."""
+OUTPUT_COLUMNS = KAFKA_COLUMNS | {FIGURES: "string"}
 OUTPUT = ", ".join(f"`{name}` {kind}" for name, kind in OUTPUT_COLUMNS.items())
 
 
 @dataclass(frozen=True, kw_only=True)
-class ShardPlan:
+class OperatorPlan:
     """The configuration that the workers receive when the query starts.
 
     Attributes:
-        config: The engine configuration for shard 0.
-        shard_of: The shard of each grouping key.
+        config: The engine configuration.
         starts: The start offsets that were recorded when the domain was created.
         source: The Kafka settings for reading the offset ranges that a row refers to.
-        tails: The newest batch of each stamps partition at start-up. A replayed batch must match it.
         fail_unroutable: Whether an event without a pub/sub topic fails the job.
         signatures: The keys that verify control records, if signing is enabled.
-        is_recovered: Whether the checkpoint was recovered. Its first batch then supplies the initial states, and no
-            shard may start with an empty state.
+        is_recovered: Whether the checkpoint was recovered. Its first batch then supplies the initial state.
         claim: The offset of the checkpoint's claim on the control topic.
         earlier: The output of earlier attempts. A batch that runs again must match it.
-        input_rows: Receives the number of records by which a batch exceeds its rows, for Spark's progress.
+        input_rows: Receives the number of records by which a trigger exceeds its rows, for Spark's progress.
     """
 
     config: EngineConfig
-    shard_of: Mapping[int, int]
     starts: Mapping[Source, int]
     source: SourceSettings
-    tails: Mapping[int, Tail]
     fail_unroutable: bool
     signatures: Signatures | None = None
     is_recovered: bool = False
@@ -88,7 +70,7 @@ class ShardPlan:
 
 
 class StateParts(Protocol):
-    """Stores the two parts of a shard's state. What is saved becomes durable when the batch ends.
+    """Stores the two parts of the state. What is saved becomes durable when the batch ends.
 
     The hot part is saved in every batch, and the cold part before it if names or subscriptions have changed.
     """
@@ -105,91 +87,141 @@ class StateParts(Protocol):
     def save_cold(self, data: bytes) -> None: ...
 
 
-class ShardStep:
-    """Runs the engine over one shard's share of each micro-batch, under either stateful operator."""
+class _Folded(NamedTuple):
+    """The result of one cut. `frontier` is None if the cut is no batch."""
 
-    def __init__(self, plan: ShardPlan) -> None:
+    before: State
+    after: State
+    effects: Effects
+    frontier: StampedBatch | None
+    job: StampingJob | None = None
+
+
+class OperatorStep:
+    """Runs the topic managers and sequencing groups for each trigger, under either stateful operator."""
+
+    def __init__(self, plan: OperatorPlan) -> None:
         self._plan = plan
         self._topics = DomainTopics(domain=plan.config.domain)
 
-    def run(self, key: int, rows: Iterable[pd.DataFrame], parts: StateParts) -> pd.DataFrame:
-        """Processes one micro-batch for one shard. Chunks can arrive in any order and in any number of data frames."""
-        try:
-            return self._step(self._plan.shard_of[key], rows, parts)
-        except Error as error:
-            raise WorkerFailure(error) from error
-        except AssertionError as error:
-            if (defect := defect_in(error, stopped=STOPPED)) is None:
-                raise
-            raise WorkerFailure(defect) from error
+    def run(self, rows: Iterable[pd.DataFrame], parts: StateParts) -> pd.DataFrame:
+        """Processes one trigger. Its rows can arrive in any order and in any number of data frames.
 
-    def _step(self, shard: int, rows: Iterable[pd.DataFrame], parts: StateParts) -> pd.DataFrame:
-        config = replace(self._plan.config, shard=shard)
-        values = [
-            (bytes(value), int(ms)) for frame in rows for value, ms in zip(frame[CHUNK], frame[TIME_MS], strict=True)
-        ]
-        seeds = [seed for value, _ in values if (seed := seed_in(value)) is not None]
-        if seeds:
-            self._save_initial_state([seed for seed in seeds if seed.shard == shard], config, parts)
-            return _nothing()
-        batch = received(values, config, self._topics.control, self._plan.source)
-        if batch is None:
-            return _nothing()
-        state = self._load(config, parts)
+        For a lone cut, the result has its Kafka records. For several, it is one row with their stamping jobs.
+        """
+        with for_the_driver():
+            frames = [frame for frame in rows if len(frame)]
+            values = [bytes(value) for frame in frames for value in frame[CHUNK]]
+            return self._trigger(values, int(frames[0][TIME_MS].iloc[0]), parts) if frames else _frame([], [])
+
+    def _trigger(self, rows: Sequence[bytes], time_ms: int, parts: StateParts) -> pd.DataFrame:
         plan = self._plan
-        after, effects = step(state, batch, plan.starts, signatures=plan.signatures, claimed_at=plan.claim)
-        if after is state and effects.asked_at is None:  # The input held only claims, which do not count as a batch.
-            return _nothing()
-        if after is not state:
-            self._take(state, after, effects, batch.time_ms, parts)
-        records = to_records(effects, self._topics, after if effects.asked_at is not None else None)
-        if shard == 0 and plan.input_rows is not None:
-            plan.input_rows.add(effects.events + effects.controls - len(values))
-        figures = _figures(state, after, effects) if shard == 0 else ""
-        records[FIGURES] = [figures] + [""] * (len(records) - 1)  # Every shard emits at least one record per batch.
-        return records
+        seeds = [seed for row in rows if (seed := seed_in(row)) is not None]
+        state = self._initial_state(seeds, parts) if seeds else self._load(parts)
+        inputs = [row for row in rows if seed_in(row) is None] if seeds else rows
+        written = plan.earlier.before(is_retry=_is_retry()) if plan.earlier else OutputTail()
 
-    def _take(self, state: State, after: State, effects: Effects, time_ms: int, parts: StateParts) -> None:
-        """Saves the state after a batch. Raises if the batch contradicts the stamps or has forbidden events."""
-        tails = self._plan.tails
-        if self._plan.earlier is not None:
-            written = self._plan.earlier.before(is_retry=_is_retry())
-            require_identical(written, effects.stamps[0], effects.all_answers)
-            tails = written.tails
-        require_agreement(tails, after.hot.batch, after.hot.digests, time_ms)
-        if effects.unroutable and self._plan.fail_unroutable:
+        cuts = [cut for row in inputs if (cut := tallied_in(row)) is not None]
+        folded = self._several(state, cuts, time_ms) if cuts else self._lone(state, inputs, time_ms, written)
+        after = folded[-1].after if folded else state
+        if inputs:
+            self._check(written, state, folded)
+        if after is not state:
+            self._save(after, parts, cold_changed=after.cold is not state.cold or state.hot.batch == 0)
+        if plan.input_rows is not None:
+            plan.input_rows.add(sum(one.effects.events + one.effects.controls for one in folded) - len(rows))
+        return self._output(folded, after)
+
+    def _lone(self, state: State, rows: Sequence[bytes], time_ms: int, written: OutputTail) -> list[_Folded]:
+        """Reads and stamps the trigger's only cut."""
+        plan = self._plan
+        if (batch := batch_of(rows, plan.source, time_ms=time_ms)) is None:
+            return []
+        version = stamps_version(written, state.hot.batch + 1)
+        after, effects = step(
+            state, batch, plan.starts, signatures=plan.signatures, claimed_at=plan.claim, stamps_version=version
+        )
+        return [_Folded(state, after, effects, next(iter(effects.stamps), None))]
+
+    def _several(self, state: State, cuts: Sequence[Tallied], time_ms: int) -> list[_Folded]:
+        """Folds the tallies of several cuts in order."""
+        plan, folded = self._plan, []
+        cuts = sorted(cuts, key=lambda cut: cut.number)
+        assert [cut.number for cut in cuts] == list(range(len(cuts))), "the trigger lacks the tally of a cut"
+        for cut in cuts:
+            counted, events = cut.tally, None
+            if counted is not None and not can_fold(state, counted):  # Only the state knows of a retired topic.
+                batch = batch_of([cut.plan], plan.source, time_ms=time_ms)
+                counted, events = (None, None) if batch is None else tally_in(state, batch, plan.signatures)
+            after, effects, assignment = state, Effects(), None
+            if counted is not None:
+                after, effects, assignment = fold(
+                    state, counted, time_ms, plan.starts, signatures=plan.signatures, claimed_at=plan.claim
+                )
+            job = StampingJob(assignment=assignment, events=events, responses=self._responses(effects))
+            folded.append(_Folded(state, after, effects, assignment.frontier if assignment else None, job))
+            state = after
+        return folded
+
+    def _check(self, written: OutputTail, before: State, folded: Sequence[_Folded]) -> None:
+        """Raises if the trigger contradicts the stamps or has forbidden events."""
+        batches = [(one.frontier, one.after.hot.digests, one.effects.answers) for one in folded if one.frontier]
+        require_continuation(written, before.hot, batches)
+        unroutable = next((one.effects for one in folded if one.effects.unroutable), None)
+        if unroutable is not None and self._plan.fail_unroutable:
             raise Error(
-                f"Unroutable events: {len(effects.unroutable)} have no pub/sub topic "
-                f"(topic_by = {self._plan.config.topic_by!r}): {_coordinates(effects)}",
+                f"Unroutable events: {unroutable.unroutable_count} have no pub/sub topic "
+                f"(topic_by = {self._plan.config.topic_by!r}): {_coordinates(unroutable)}",
                 remedy="Fix their producer, and publish them again. To leave these records out, start the job once "
                 "with --unroutable skip",
             )
-        self._save(after, parts, cold_changed=effects.cold_changed or state.hot.batch == 0)
 
-    def _save_initial_state(self, seeds: Sequence[InitialState], config: EngineConfig, parts: StateParts) -> None:
-        """Saves the initial state of a recovered checkpoint."""
+    def _output(self, folded: Sequence[_Folded], after: State) -> pd.DataFrame:
+        """Returns the operator's rows. A requested snapshot has the state after the whole trigger."""
+        asked_at = max((one.effects.asked_at for one in folded if one.effects.asked_at is not None), default=None)
+        parts = () if asked_at is None else encode_parts(after)
+        snapshot = [record_of(self._topics.state, 0, part) for part in parts]
+        figures = [_figures(one) for one in folded if one.frontier is not None]
+        if asked_at is not None:
+            figures = figures or [_figures(folded[-1])]
+            figures[-1]["asked_at"] = asked_at
+
+        if jobs := [one.job for one in folded if one.job is not None]:
+            jobs[-1] = replace(jobs[-1], snapshot=snapshot)
+            return _frame([(None, 0, None, encode_jobs(jobs), [])], figures)
+        records = [
+            record
+            for one in folded
+            for record in (*self._responses(one.effects), *stamps_records(one.effects.stamps), *snapshot)
+        ]
+        return _frame(records, figures)
+
+    def _responses(self, effects: Effects) -> list[Record]:
+        return [(self._topics.grants, 0, answer_key(answer), encode_answer(answer), []) for answer in effects.answers]
+
+    def _initial_state(self, seeds: Sequence[InitialState], parts: StateParts) -> State:
+        """Saves and returns the initial state of a recovered checkpoint."""
         if len(seeds) != 1 or parts.hot() is not None:
             raise StateError(
-                f"Cannot load the recovered state: shard {config.shard} needs exactly one initial state and no "
-                f"existing state, and it received {len(seeds)}",
+                "Cannot load the recovered state: the operator needs exactly one initial state and no existing state, "
+                f"and it received {len(seeds)}",
                 remedy="Run `totalorder recover` again with an empty directory",
             )
         state = with_counts(State(hot=decode_hot(seeds[0].hot), cold=decode_cold(seeds[0].cold)))
-        state.require(config)
+        state.require(self._plan.config)
         self._save(state, parts, cold_changed=True)
+        return state
 
-    def _load(self, config: EngineConfig, parts: StateParts) -> State:
-        state = self._saved(config, parts)
+    def _load(self, parts: StateParts) -> State:
+        state = self._saved(parts)
         if state is None and self._plan.is_recovered:
             raise _missing("whole")
         if state is None:
-            state = initial_state(config)
-        state.require(config)
-        require_reached(self._plan.tails, state.hot.batch, f"shard {config.shard} of the checkpoint")
-        require_agreement(self._plan.tails, state.hot.batch, state.hot.digests, None)
+            state = initial_state(self._plan.config)
+        state.require(self._plan.config)
         return state
 
-    def _saved(self, config: EngineConfig, parts: StateParts) -> State | None:
+    def _saved(self, parts: StateParts) -> State | None:
         """Returns the saved state, or None if there is none. Raises StateError if one of its two parts is missing.
 
         The hot part includes the digest of its cold part, so a worker with that part cached need not fetch it.
@@ -200,10 +232,10 @@ class ShardStep:
         if hot is None:
             raise _missing("hot")
         parts.cold_digest = hot[:_DIGEST_BYTES]
-        return State(hot=decode_hot(hot[_DIGEST_BYTES:]), cold=self._cold_part(config, parts))
+        return State(hot=decode_hot(hot[_DIGEST_BYTES:]), cold=self._cold_part(parts))
 
-    def _cold_part(self, config: EngineConfig, parts: StateParts) -> Cold:
-        key = (config.identity, config.shard)
+    def _cold_part(self, parts: StateParts) -> Cold:
+        key = self._plan.config.identity
         known, cold_part = remembered.get(key, (b"", None))
         if cold_part is None or known != parts.cold_digest:
             data = parts.cold()
@@ -233,51 +265,21 @@ def _digest_of(cold: bytes) -> bytes:
 
 def _missing(name: str) -> StateError:
     return StateError(
-        f"Shard state is incomplete: the {name} state is missing, or its parts are from different batches",
+        f"Operator state is incomplete: the {name} state is missing, or its parts are from different batches",
         remedy="Restore the checkpoint from a backup, or rebuild it with `totalorder recover`",
     )
 
 
-def _nothing() -> pd.DataFrame:
-    return pd.DataFrame(columns=list(OUTPUT_COLUMNS))
+def _frame(records: Sequence[tuple[Any, ...]], figures: Sequence[Mapping[str, Any]]) -> pd.DataFrame:
+    """Returns rows of `OUTPUT`. A trigger that has statistics also has records."""
+    frame = pd.DataFrame(records, columns=list(KAFKA_COLUMNS))
+    frame[FIGURES] = [json.dumps(figures), *[""] * (len(records) - 1)] if records else []
+    return frame
 
 
-def received(
-    rows: Sequence[tuple[bytes, int]], config: EngineConfig, control_topic: str, source: SourceSettings
-) -> Batch | None:
-    """Builds the engine's batch from (row, batch time) pairs. Returns None if the rows contain no records."""
-    values = [value for value, _ in rows]
-    are_shares = any(value.startswith(SHARE) for value in values)
-    chunks = joined(values) if are_shares else [chunk for value in values for chunk in chunks_of(value, source)]
-    if not chunks:
-        return None
-    topic_by = config.topic_by
-    return to_batch(chunks, time_ms=rows[0][1], control_topic=control_topic, topic_by=topic_by, is_presorted=are_shares)
-
-
-def to_records(effects: Effects, topics: DomainTopics, snapshot_state: State | None = None) -> pd.DataFrame:
-    """Returns a step's Kafka records in the order they are sent: responses, stamps, then the snapshot, if any."""
-    records: list[_Record] = [
-        (topics.grants, 0, answer_key(answer), encode_answer(answer), []) for answer in effects.answers
-    ]
-    for stamped in effects.stamps:
-        records += [_record(topics.stamps, stamped.partition, record) for record in encode_stamps(stamped)]
-    records += [
-        _record(topics.state, 0, record)
-        for record in (encode_parts(snapshot_state) if snapshot_state is not None else ())
-    ]
-    return pd.DataFrame(records, columns=list(_KAFKA_COLUMNS))
-
-
-_Record = tuple[str, int, bytes | None, bytes, list[dict[str, Any]]]
-
-
-def _record(topic: str, partition: int, record: WireRecord) -> _Record:
-    return topic, partition, None, record.value, [{"key": key, "value": value} for key, value in record.headers]
-
-
-def _figures(state: State, after: State, effects: Effects) -> str:
-    """Returns the batch statistics for the driver as JSON. `is_batch` is false if the step only wrote a snapshot."""
+def _figures(folded: _Folded) -> dict[str, Any]:
+    """Returns a cut's statistics for the driver. `is_batch` is false if it only requested a snapshot."""
+    state, after, effects, *_ = folded
     g = {"g_first": state.hot.g + 1, "g_last": after.hot.g}
     skipped = [loss for loss in _of_topics(effects, Skipped) if loss["lost"]]
     details = {
@@ -286,15 +288,15 @@ def _figures(state: State, after: State, effects: Effects) -> str:
         "skipped": skipped,
         "by_stamps": after.cold.by_stamps,
     }
-    snapshot = {"is_batch": after is not state, "asked_at": effects.asked_at}
-    return json.dumps({"batch": after.hot.batch, **g, **_counts(effects), **details, **snapshot})
+    snapshot = {"is_batch": after is not state, "asked_at": None}
+    return {"batch": after.hot.batch, **g, **_counts(effects), **details, **snapshot}
 
 
 def _counts(effects: Effects) -> dict[str, int]:
     return {
         "events": effects.events,
         "controls": effects.controls,
-        "unroutable": len(effects.unroutable),
+        "unroutable": effects.unroutable_count,
         "late": effects.late,
         "unsigned": effects.unsigned,
         "grants": sum(isinstance(answer, Grant) for answer in effects.answers),
@@ -315,7 +317,6 @@ def _lost(answer: Retired | Skipped) -> str:
 
 
 def _coordinates(effects: Effects) -> str:
-    shown = effects.unroutable[:MAX_NAMED_UNROUTABLE]
-    more = len(effects.unroutable) - len(shown)
-    listed = ", ".join(f"{topic}[{partition}]@{offset}" for topic, partition, offset in shown)
+    more = effects.unroutable_count - len(effects.unroutable)
+    listed = ", ".join(f"{topic}[{partition}]@{offset}" for topic, partition, offset in effects.unroutable)
     return f"{listed} and {more} more" if more else listed

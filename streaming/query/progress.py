@@ -28,14 +28,18 @@ class BatchProgress:
     Attributes:
         planned: Spark's batch id.
         figures: The statistics from the column `FIGURES`.
-        durations_ms: Spark's timings for the batch.
+        durations_ms: Spark's timings for the batch's trigger.
         looks: The source's latest offset sampling statistics.
+        cuts: The number of batches in that trigger.
+        trigger_events: The number of events in all of them.
     """
 
     planned: int
     figures: dict[str, Any]
     durations_ms: dict[str, int]
     looks: dict[str, Any]
+    cuts: int = 1
+    trigger_events: int = 0
 
 
 class ProgressReader:
@@ -78,8 +82,14 @@ def _trigger(progress: StreamingQueryProgress) -> Trigger:
 def _figures(progress: StreamingQueryProgress, looks: Callable[[], dict[str, Any]]) -> Iterator[BatchProgress]:
     row = progress.observedMetrics.get(OBSERVED)
     text = row.asDict().get(FIGURES) if row is not None else None
-    if text:
-        durations_ms = dict(progress.durationMs)
+    batches = json.loads(text) if text else []
+    events = sum(figures["events"] for figures in batches)
+    for figures in batches:
         yield BatchProgress(
-            planned=progress.batchId, figures=json.loads(text), durations_ms=durations_ms, looks=looks()
+            planned=progress.batchId,
+            figures=figures,
+            durations_ms=dict(progress.durationMs),
+            looks=looks(),
+            cuts=len(batches),
+            trigger_events=events,
         )

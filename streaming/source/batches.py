@@ -16,13 +16,8 @@ CHUNK, TIME_MS = "chunk", "time_ms"
 _COPIED = ("offset", "timestamp_ms", "slice", "crc")
 
 
-def to_batch(
-    chunks: Sequence[Chunk], *, time_ms: int, control_topic: str, topic_by: str, is_presorted: bool = False
-) -> Batch:
-    """Combines all chunks of a batch. Raises StateError if they belong to different cuts.
-
-    They may be in any order, unless they are presorted, as `shares.joined` returns them.
-    """
+def to_batch(chunks: Sequence[Chunk], *, time_ms: int, control_topic: str, topic_by: str) -> Batch:
+    """Combines all chunks of a batch, in any order. Raises StateError if they belong to different cuts."""
     first = chunks[0]
     if any((chunk.cut, chunk.topic_order) != (first.cut, first.topic_order) for chunk in chunks):
         raise StateError("Batch contains records of two cuts", remedy="Start the job again to reread the batch")
@@ -39,7 +34,6 @@ def to_batch(
         cut=first.cut,
         topic_order=first.topic_order,
         by_slice=first.by_slice,
-        is_presorted=is_presorted,
         sources=tuple(sources),
         topics=tuple(topics),
         source=source,

@@ -18,7 +18,8 @@ import math
 import secrets
 import time
 from collections.abc import Mapping, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
@@ -31,33 +32,34 @@ from totalorder.kafka.connection.metadata import MetadataClient, TopicGone
 from totalorder.kafka.connection.protocol import TopicMetadata
 from totalorder.kafka.log.writer import LogWriter
 from totalorder.sequencer.wire.control import Retire, Skip, encode_request
-from totalorder.sequencer.wire.cuts import Cut, CutEncoder
+from totalorder.sequencer.wire.cuts import Cut, encode_cut
 from totalorder.sequencer.wire.damage import Damage, skip_of
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.signing import RETIRE
 from totalorder.sequencer.wire.slices.records import Layout
 from totalorder.sequencer.wire.stamps import KafkaTopic, Source
-from totalorder.sequencer.wire.stamps_codec import WireRecord
 from totalorder.settings.control_keys import read_signatures
 from totalorder.streaming.checkpoint.domain_record import ACCEPT_LOSS, CONTROL, EventTopic, changed
 from totalorder.streaming.checkpoint.mailbox import SourceMailbox
 from totalorder.streaming.checkpoint.offset_log import (
+    MAX_CUTS,
     MAX_PLACES,
     BatchEnd,
     SampleColumns,
     Span,
     advances_of,
+    batches_of,
     laid_out,
     places_of,
     slices_of,
 )
 from totalorder.streaming.source.by_time.lookups import KafkaTimeClient, SourceRecords
+from totalorder.streaming.source.cut_publisher import CutPublisher
 from totalorder.streaming.source.damage import NO_BARRIER, prefix_ends, slices_before, split_request
 from totalorder.streaming.source.pace import Pace, Unstamped
 from totalorder.streaming.source.planner import PlannedBatch, end_at, plan
 from totalorder.streaming.source.prefetch import MAX_EVENTS, Prefetcher
 from totalorder.streaming.source.settings import SourceSettings
-from totalorder.streaming.source.shares import count_tasks, divide
 from totalorder.streaming.source.slice_feed import SliceFeed
 from totalorder.streaming.source.slice_queue import PendingSlices
 
@@ -67,6 +69,8 @@ _PACE_POLL_S = 0.025
 _REPORT_EVERY_S = 1.0
 _MAX_CUT_BYTES, _SHORTENED_FROM = 900_000, 100_000
 """A batch with this many advances ends earlier if its cut is larger. Some brokers accept only 1 MB."""
+_WORTH_CUTS, _WORTH_EVENTS = 4, 10_000
+"""The stages for several cuts pay off if there can be this many cuts, or each can have this many events."""
 
 
 class SourceCoordinator:
@@ -90,14 +94,12 @@ class SourceCoordinator:
         self._take_record()
         self._metadata = MetadataClient(settings.bootstrap_servers, settings.kafka, timeout_s=settings.broker_timeout_s)
         self._times = KafkaTimeClient(settings.bootstrap_servers, settings.kafka, timeout_s=settings.broker_timeout_s)
-        cuts = DomainTopics(domain=settings.domain).cuts
-        self._publisher, self._encoder = LogWriter(settings.bootstrap_servers, settings.kafka, cuts), CutEncoder()
+        self._publisher = CutPublisher(settings, self._cut)
         self._shape: dict[int, int] = {}
         """The partition count of each active topic, by topic number in ascending order."""
         self._sources: tuple[Source, ...] = ()
         """The partitions of `_shape`, and `_first` their start offsets."""
         self._first = np.zeros(0, dtype=np.int64)
-        self._published: BatchEnd | None = None
         self._prefetcher = Prefetcher()
         self._planned: PlannedBatch | None = None
         self._feed = SliceFeed(settings, self._metadata)
@@ -133,10 +135,6 @@ class SourceCoordinator:
         """Returns whether a recovered checkpoint starts at `begin`. Its first batch carries only the initial states."""
         return begin == self._record.beginning
 
-    def seeds(self) -> list[bytes]:
-        """Returns the rows with the initial states for the first batch of a recovered checkpoint."""
-        return self._mailbox.seeds()
-
     def beginning(self) -> BatchEnd:
         """Returns the start offsets of the domain, or of a recovered checkpoint."""
         if self._record.beginning is not None:
@@ -151,8 +149,9 @@ class SourceCoordinator:
         return BatchEnd(cut=0, order=0, ends=ends)
 
     def end_after(self, begin: BatchEnd, limit: int, wait_s: float) -> BatchEnd:
-        """Returns the end of the batch after `begin`, which covers at most `limit` offsets, or else one slice.
+        """Returns the end of the trigger after `begin`. Each batch covers at most `limit` offsets, or else one slice.
 
+        In a backlog, the trigger takes a batch for each of the driver's tasks.
         Returns `begin` itself if no batch is due within `wait_s`, or earlier if the next call has a partition to add.
         Raises StateError if a required topic was deleted or recreated, or BrokerUnavailable.
         """
@@ -181,7 +180,29 @@ class SourceCoordinator:
         if (barriers := self._barriers(begin, waiting)) is not None:
             waiting = slices_before(waiting, barriers)
         known = set(self._gone)
-        self._planned = plan(
+        planned = self._plan(begin, waiting, limit)
+        self._admitted()
+        if self._gone != known:
+            return None
+        if not self._feed.is_written(self._sources, waiting.begins, planned.end.flat):
+            time.sleep(min(wait_s, _AGAIN_S))
+            return begin
+        if barriers is not None and (planned.end.flat > barriers).any():
+            return self._end_at_barrier(begin, waiting, planned.end.flat, barriers)
+        self._publisher.send(begin, planned.end)
+
+        *earlier, last = planned, *(self._following(planned, limit) if barriers is None else ())
+        end = replace(last.end, earlier=tuple(one.end for one in earlier)) if earlier else last.end
+        if not earlier and last.taken <= MAX_EVENTS and (wanted := self._read_plan(begin, end)).ranges:
+            self._prefetcher.begin(wanted)
+        has_caught_up = last.taken == last.waiting and barriers is None and not self._feed.is_full
+        self._report_statistics(end, is_behind=not has_caught_up)
+        self._pace.note_batch(time.monotonic(), has_caught_up=has_caught_up)
+        return end
+
+    def _plan(self, begin: BatchEnd, waiting: PendingSlices, limit: int) -> PlannedBatch:
+        """Plans the batch after `begin`, with a cut that fits in a Kafka record."""
+        self._planned = planned = plan(
             begin,
             waiting,
             limit=limit,
@@ -190,29 +211,36 @@ class SourceCoordinator:
             tie_order=self._tie_order(waiting.topic_order),
             last=self._planned,
         )
-        if self._planned.splitter is None:
+        if planned.splitter is None:
             self._times.release()
-        self._admitted()
-        if self._gone != known:
-            return None
-        end = self._planned.end
-        if not self._feed.is_written(self._sources, waiting.begins, end.flat):
-            time.sleep(min(wait_s, _AGAIN_S))
-            return begin
-        if barriers is not None and (end.flat > barriers).any():
-            return self._end_at_barrier(begin, waiting, end.flat, barriers)
-        record = self._encoded(begin, end)
-        if len(record.value) > _MAX_CUT_BYTES and len(end.looks.places) > _SHORTENED_FROM:
-            # The next record of the encoder is a key cut, because it does not continue this one.
-            return self._end_after(begin, int(0.9 * self._planned.taken * _MAX_CUT_BYTES / len(record.value)), 0.0)
-        self._send(record, end)
-        if self._planned.taken <= MAX_EVENTS:
-            for wanted in self._plans(begin, end):
-                self._prefetcher.begin(wanted)
-        has_caught_up = self._planned.taken == self._planned.waiting and barriers is None and not self._feed.is_full
-        self._report_statistics(end, is_behind=not has_caught_up)
-        self._pace.note_batch(time.monotonic(), has_caught_up=has_caught_up)
-        return end
+        if len(planned.end.looks.places) > _SHORTENED_FROM:
+            size = len(encode_cut(self._cut(begin, planned.end), is_key=True).value)
+            if size > _MAX_CUT_BYTES:
+                return self._plan(begin, waiting, int(0.9 * planned.taken * _MAX_CUT_BYTES / size))
+        return planned
+
+    def _following(self, first: PlannedBatch, limit: int) -> list[PlannedBatch]:
+        """Plans the trigger's other batches. Each is at least half full, because small cuts fetch too much."""
+        if not self._is_behind(first, limit):
+            return []
+        cuts = min(self._mailbox.tasks(), MAX_CUTS)
+        if cuts == 1 or (cuts < _WORTH_CUTS and limit < _WORTH_EVENTS):
+            return []
+        known, planned = set(self._gone), [first]
+        with suppress(TopicGone):  # The next trigger finds out which topic was deleted.
+            while len(planned) < cuts and self._is_behind(planned[-1], limit):
+                waiting = self._awaited(planned[-1].end, limit, 0.0)
+                if not len(waiting.sizes):
+                    break
+                planned.append(self._plan(planned[-1].end, waiting, limit))
+            self._admitted()
+            if self._gone == known and self._feed.is_written(self._sources, first.end.flat, planned[-1].end.flat):
+                return planned[1:]
+        return []
+
+    def _is_behind(self, planned: PlannedBatch, limit: int) -> bool:
+        """Returns whether half a batch waits after this one."""
+        return self._feed.is_full or 2 * (planned.waiting - planned.taken) >= limit
 
     def _await_due(self, begin: BatchEnd, limit: int, wait_s: float) -> bool:
         """Waits up to `wait_s` until the pace allows a batch, and returns whether it does."""
@@ -269,14 +297,14 @@ class SourceCoordinator:
             return begin
 
         intact = end_at(begin, waiting, np.minimum(planned, barriers), SampleColumns())
-        (wanted,) = divide(self._read_plan(begin, intact), 1)
+        wanted = self._read_plan(begin, intact)
         passed = {self._sources[index]: int(barriers[index]) for index in np.flatnonzero(planned > barriers)}
         found = prefix_ends(task.read_sorted(wanted), passed)
         ends = np.maximum(waiting.begins, [found.get(source, 0) for source in self._sources])
         ends[CONTROL] = control
 
         end = end_at(begin, waiting, ends, SampleColumns())
-        self._publish(begin, end)
+        self._publisher.send(begin, end)
         return end
 
     def _reached(self, source: tuple[int, int], begin: BatchEnd) -> int:
@@ -300,7 +328,7 @@ class SourceCoordinator:
         for source, (_, end) in {**lost, (CONTROL, 0): (0, control)}.items():
             ends[index_of[source]] = max(ends[index_of[source]], end)
         end = end_at(begin, waiting, ends, SampleColumns())
-        self._publish(begin, end)
+        self._publisher.send(begin, end)
         return end
 
     def _report_loss(self, source: tuple[int, int], bounds: tuple[int, int]) -> int:
@@ -489,16 +517,16 @@ class SourceCoordinator:
 
     # --- read plans and published cuts --------------------------------------------------------------------------------
 
-    def shares(self, begin: BatchEnd, end: BatchEnd) -> list[ReadPlan]:
-        """Returns each task's read plan for a batch in Spark's log, after Kafka has acknowledged the batch's cut.
+    def plans(self, begin: BatchEnd, end: BatchEnd) -> list[ReadPlan]:
+        """Returns the read plan of each batch of a trigger in Spark's log, after Kafka has acknowledged their cuts.
 
-        The first batch of a new domain is empty. It ends where it starts and has no cut.
+        The first trigger of a new domain is empty. It ends where it starts and has no cut.
         """
         if end.cut == begin.cut:
             return []
-        self._publish(begin, end)
-        plans = self._plans(begin, end)
-        self._publisher.await_acknowledged(self._settings.broker_timeout_s)
+        self._publisher.send(begin, end)
+        plans = [self._read_plan(*bounds) for bounds in batches_of(begin, end)]
+        self._publisher.await_acknowledged()
         return plans
 
     def read_ahead(self, wanted: ReadPlan) -> list[Chunk] | None:
@@ -510,13 +538,6 @@ class SourceCoordinator:
         ranges = [wanted for span in spans if (wanted := self._range(span)) is not None]
         order, by_slice = end.topic_order_in(self._record.orders), end.times is not None
         return self._settings.plan(cut=end.cut, topic_order=order, ranges=ranges, by_slice=by_slice)
-
-    def _plans(self, begin: BatchEnd, end: BatchEnd) -> list[ReadPlan]:
-        whole = self._read_plan(begin, end)
-        events = sum(wanted.end - wanted.begin for wanted in whole.ranges)
-        cores = self._mailbox.cores() if events > MAX_EVENTS else 0
-        tasks = count_tasks(events, configured=self._settings.reading_tasks, cores=cores)
-        return divide(whole, tasks)
 
     def _range(self, span: Span) -> Range | None:
         """Returns the part of a partition's range to read, leaving out lost offsets and everything before them."""
@@ -536,13 +557,8 @@ class SourceCoordinator:
             slices=tuple(part for part in span.slices if part.end > lost_end) if lost_end > span.begin else span.slices,
         )
 
-    def _publish(self, begin: BatchEnd, end: BatchEnd) -> None:
-        """Publishes the batch's cut once. An earlier process may have published it too."""
-        if end != self._published:
-            self._send(self._encoded(begin, end), end)
-
-    def _encoded(self, begin: BatchEnd, end: BatchEnd) -> WireRecord:
-        cut = Cut(
+    def _cut(self, begin: BatchEnd, end: BatchEnd) -> Cut:
+        return Cut(
             domain=self._settings.domain,
             incarnation=self._record.incarnation,
             cut=end.cut,
@@ -551,11 +567,6 @@ class SourceCoordinator:
             times=end.times,
             **advances_of(begin, end, self._starts)._asdict(),
         )
-        return self._encoder.encode(cut, now_s=time.monotonic())
-
-    def _send(self, record: WireRecord, end: BatchEnd) -> None:
-        self._publisher.send(record.value, record.headers)
-        self._published = end
 
     # --- status and shutdown ------------------------------------------------------------------------------------------
 

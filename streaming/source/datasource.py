@@ -9,7 +9,6 @@ import gc
 import sys
 from collections import deque
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
 import pyarrow as pa
@@ -18,15 +17,14 @@ from pyspark.sql.datasource import DataSource, InputPartition
 from pyspark.sql.datasource_internal import _SimpleStreamReaderWrapper
 from pyspark.sql.types import StructType
 
-from totalorder.errors import Error, StateError
+from totalorder.errors import StateError
 from totalorder.jobs.reading.chunk import encode
-from totalorder.jobs.reading.ranges import ReadPlan
 from totalorder.jobs.spark.log_forwarding import log_through_java
-from totalorder.jobs.spark.worker_errors import WorkerFailure
+from totalorder.jobs.spark.worker_errors import for_the_driver
 from totalorder.streaming.checkpoint.mailbox import SourceMailbox
 from totalorder.streaming.checkpoint.offset_log import BatchEnd
 from totalorder.streaming.source.batches import CHUNK
-from totalorder.streaming.source.rows import encode_plan, read_share
+from totalorder.streaming.source.rows import encode_plan
 from totalorder.streaming.source.settings import SourceSettings
 
 if TYPE_CHECKING:
@@ -62,10 +60,10 @@ class CutSource(DataSource):
 
 
 class TaskPartition(InputPartition):
-    """The read plans of one Spark task, by their numbers among the batch's `shares`."""
+    """The source's only partition. Its task gets these rows if Spark has lost those of `getCache`."""
 
-    def __init__(self, plans: dict[int, ReadPlan], shares: int) -> None:
-        self.plans, self.shares = plans, shares
+    def __init__(self, rows: list[bytes]) -> None:
+        self.rows = rows
 
 
 class CutReader(_SimpleStreamReaderWrapper):
@@ -82,29 +80,31 @@ class CutReader(_SimpleStreamReaderWrapper):
         self._settings = settings
         self._made: SourceCoordinator | None = None
         self._is_first_trigger = True
-        self._rows: list[bytes] | None = None
+        self._rows: list[bytes] = []
         self._initial: dict[str, Any] | None = None
         self._start: dict[str, Any] | None = None
         self._end: dict[str, Any] | None = None
         """The offsets of the batch that was planned last."""
-        self._permitted: dict[str, Any] | None = None
+        self._prepared: dict[str, Any] | None = None
+        """The end of the trigger that `_rows` and `_plan_rows` belong to."""
+        self._plan_rows: list[bytes] = []
         self._recent: deque[tuple[dict[str, Any], BatchEnd]] = deque(maxlen=3)
 
     def initialOffset(self) -> dict[str, Any]:  # noqa: N802
         """Returns the start offsets of the domain."""
-        with _worker_errors():
+        with for_the_driver():
             self._initial = self._initial or self._coordinator().beginning().encode()
             return self._initial
 
     def latestOffset(self, *_: object) -> dict[str, Any]:  # noqa: N802
-        """Plans the next batch. Only Spark 4.2 and later pass its start, so the reader remembers the last end."""
+        """Plans the next trigger. Only Spark 4.2 and later pass its start, so the reader remembers the last end."""
         start = self._end or SourceMailbox(self._settings.folder).logged_end() or self.initialOffset()
         self._start, self._end = start, self._end_after(start)
         return self._end
 
     def _end_after(self, start: dict[str, Any]) -> dict[str, Any]:
         """Returns the end of the next batch, or `start` itself if there is nothing to read."""
-        with _worker_errors():
+        with for_the_driver():
             coordinator = self._coordinator()
             is_first, self._is_first_trigger = self._is_first_trigger, False
             wait_s = 0.0 if is_first else _IDLE_WAIT_S
@@ -130,8 +130,8 @@ class CutReader(_SimpleStreamReaderWrapper):
         return end
 
     def partitions(self, start: dict[str, Any], end: dict[str, Any]) -> list[InputPartition]:
-        """Returns the tasks of a batch that is already in Spark's log. The cut is in Kafka when this returns."""
-        with _worker_errors():
+        """Returns the task of a trigger that is already in Spark's log. Its cuts are in Kafka when this returns."""
+        with for_the_driver():
             self._is_first_trigger = False
             begins, ends = self._decoded(start), self._decoded(end)
             if begins != ends and self._start is not None and begins != self._decoded(self._start):
@@ -139,44 +139,36 @@ class CutReader(_SimpleStreamReaderWrapper):
                     f"Spark and the source disagree about where cut {ends.cut} starts",
                     remedy="Make sure that no job of an older release uses the checkpoint, or report this as a bug",
                 )
-            if end != self._permitted:
-                SourceMailbox(self._settings.folder).await_permit(ends.cut)
-                self._permitted = end
-            if begins == ends and (seeds := self._coordinator().seeds()):
-                self._rows = seeds
-                return [TaskPartition({}, 0)]
-            plans = self._coordinator().shares(begins, ends)
-            self._rows = self._direct_rows(plans[0]) if len(plans) == 1 else None
-            if len(plans) > 1 and self._settings.is_one_task:
-                mailbox = SourceMailbox(self._settings.folder)
-                self._rows = mailbox.read_on_executors(ends.cut, list(map(encode_plan, plans))) or None
-                return [TaskPartition(dict(enumerate(plans)), len(plans))]
-            return [TaskPartition({number: plan}, len(plans)) for number, plan in enumerate(plans)]
+            if end != self._prepared:
+                self._prepare(begins, ends)
+                self._prepared = end
+            return [TaskPartition(self._plan_rows)] if self._rows else []
 
-    def _direct_rows(self, plan: ReadPlan) -> list[bytes] | None:
-        """Returns rows to pass directly to the task, or None if a source worker has to read the plan.
-
-        The rows are the prefetched chunks if there are any. Otherwise, with a single shard, the row is the plan itself,
-        and the stamping task reads it. The list is never empty, because Spark mishandles an empty one.
-        """
-        chunks = self._coordinator().read_ahead(plan)
-        if chunks:
-            return [encode(chunk) for chunk in chunks]
-        return [encode_plan(plan)] if self._settings.shards == 1 else None
+    def _prepare(self, begin: BatchEnd, end: BatchEnd) -> None:
+        """Sets the trigger's rows: the tallies of several cuts, the chunks of a prefetched one, or else its plan."""
+        mailbox = SourceMailbox(self._settings.folder)
+        mailbox.await_permit(end.cut)
+        plans = self._coordinator().plans(begin, end)
+        if len(plans) > 1:
+            self._plan_rows, self._rows = [], mailbox.read_on_executors(end.cut, list(map(encode_plan, plans)))
+        else:
+            self._plan_rows = [encode_plan(plan) for plan in plans if plan.ranges]
+            chunks = self._coordinator().read_ahead(plans[0]) if self._plan_rows else None
+            self._rows = list(map(encode, chunks or ())) or self._plan_rows
+        if self._prepared is None and (seed := mailbox.seed()) is not None:
+            self._rows = [seed, *self._rows]
 
     def getCache(self, start: dict[str, Any], end: dict[str, Any]) -> Iterator[Any] | None:  # noqa: ARG002, N802
-        """Returns the rows for the batch's only task, or None if it must read. Spark calls this after `partitions`."""
-        return None if self._rows is None else _batches(self._rows)
+        """Returns the task's rows, or None if there is no task. Spark calls this after `partitions`."""
+        return _batches(self._rows) if self._rows else None
 
     def commit(self, end: dict[str, Any]) -> None:
         """Does nothing, because the source keeps no state for finished batches."""
 
     def read(self, partition: InputPartition) -> Iterator[pa.RecordBatch]:
-        """Reads and sorts the shares of one task. This runs in a worker."""
+        """Returns the task's own rows. This runs in a worker."""
         assert isinstance(partition, TaskPartition)
-        with _worker_errors():
-            for number, plan in partition.plans.items():
-                yield from _batches(read_share(plan, number, partition.shares))
+        return _batches(partition.rows)
 
     def stop(self) -> None:
         """Closes the coordinator, if this process has one."""
@@ -203,12 +195,3 @@ def _shorten_pauses() -> None:
 def _batches(rows: Iterable[bytes]) -> Iterator[pa.RecordBatch]:
     """Wraps each row in its own Arrow batch, because a row can be large."""
     return (pa.RecordBatch.from_arrays([pa.array([row], pa.binary())], names=[CHUNK]) for row in rows)
-
-
-@contextmanager
-def _worker_errors() -> Iterator[None]:
-    """Wraps an Error so that it survives the trip through Spark to the driver."""
-    try:
-        yield
-    except Error as error:
-        raise WorkerFailure(error) from error

@@ -1,25 +1,30 @@
-"""Encodes the source's rows. A row holds a chunk, part of a share (shares.py), a read plan or an initial state.
+"""Encodes the source's rows. A row holds a chunk, a read plan, a plan with its tally, or an initial state.
 
-A read plan is used when a single task both reads and stamps. The stamping worker then reads the records itself, so
-Spark needs no separate worker for the source. Initial states appear only in the first batch of a recovered checkpoint.
+A lone cut comes as its chunks, or as a plan that the operator reads itself, so that Spark needs no separate worker for
+the source. Each of several cuts comes as a tally. An initial state appears only in the first batch of a recovered
+checkpoint.
 
 Rows never contain connection settings or passwords, because Spark may write rows to disk.
 """
 
 import base64
 import json
+import pickle
 import struct
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 from totalorder.errors import StateError
 from totalorder.jobs.reading import chunk
 from totalorder.jobs.reading.chunk import Chunk
 from totalorder.jobs.reading.ranges import Range, ReadPlan, SliceEnds
+from totalorder.sequencer.batch import Batch
+from totalorder.sequencer.tally import Tally
+from totalorder.sequencer.wire.names import DomainTopics
+from totalorder.streaming.source.batches import to_batch
 from totalorder.streaming.source.settings import SourceSettings
-from totalorder.streaming.source.shares import share_rows
 
-_PLAN, _SEED = b"TORP\x01", b"TORS\x01"
+_PLAN, _SEED, _TALLIED = b"TORP\x01", b"TORS\x01", b"TORT\x01"
 """Prefixes that no encoded chunk starts with."""
 _SEED_HEAD = struct.Struct("<5sIQ")
 
@@ -83,11 +88,29 @@ def seed_in(data: bytes) -> InitialState | None:
     raise StateError("Initial state of a recovered checkpoint is truncated", remedy="Run `totalorder recover` again")
 
 
-def read_share(plan: ReadPlan, number: int, shares: int) -> list[bytes]:
-    """Reads and sorts one of a batch's shares, and returns its rows. Raises read errors."""
-    from totalorder.jobs.reading import task
+class Tallied(NamedTuple):
+    """A cut's number in its trigger, the row of its plan, and its tally, which is None if it has no records."""
 
-    return share_rows(task.read_sorted(plan), number, shares)
+    number: int
+    plan: bytes
+    tally: Tally | None
+
+
+def encode_tallied(cut: Tallied) -> bytes:
+    """Encodes a tallied cut as a row."""
+    return _TALLIED + pickle.dumps(cut, pickle.HIGHEST_PROTOCOL)
+
+
+def tallied_in(data: bytes) -> Tallied | None:
+    """Returns the tallied cut in a row, or None for other kinds of row."""
+    return pickle.loads(data[len(_TALLIED) :]) if data.startswith(_TALLIED) else None  # noqa: S301 (from our own task)
+
+
+def batch_of(rows: Sequence[bytes], settings: SourceSettings, *, time_ms: int) -> Batch | None:
+    """Builds the engine's batch from the chunks or the plan of one cut. Returns None if it has no records."""
+    chunks = [one for row in rows for one in chunks_of(row, settings)]
+    control = DomainTopics(domain=settings.domain).control
+    return to_batch(chunks, time_ms=time_ms, control_topic=control, topic_by=settings.topic_by) if chunks else None
 
 
 def chunks_of(data: bytes, settings: SourceSettings) -> Iterator[Chunk]:

@@ -23,8 +23,6 @@ class SourceSettings:
     topic_by: str
     folder: str
     max_events: int
-    reading_tasks: int | None
-    shards: int
     look_ms: float
     idle_look_ms: float
     look_warn_ms: float
@@ -48,8 +46,6 @@ class SourceSettings:
             topic_by=settings.topic_by,
             folder=folder,
             max_events=settings.max_events_per_batch,
-            reading_tasks=settings.reading_tasks if "reading_tasks" in settings.model_fields_set else None,
-            shards=settings.shards,
             look_ms=settings.look_ms,
             idle_look_ms=settings.idle_look_ms,
             look_warn_ms=settings.look_warn_ms,
@@ -63,11 +59,6 @@ class SourceSettings:
             topics=list(settings.topics),
             topic_pattern=settings.topic_pattern,
         )
-
-    @property
-    def is_one_task(self) -> bool:
-        """Whether the query runs as a single task, which avoids a shuffle."""
-        return self.shards == 1 and self.reading_tasks in (None, 1)
 
     def encode(self) -> str:
         """Returns the settings as JSON text. Spark hides a value with the word "secret" in its logs and plans."""

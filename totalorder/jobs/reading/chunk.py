@@ -1,6 +1,6 @@
-"""Packs records as columns into one binary value, so that Spark moves few rows and shards receive arrays.
+"""Packs records as columns into one binary value, so that Spark moves few rows and the operator receives arrays.
 
-With one Spark row per event, row handling would dominate a shard's time (docs/adr/0038).
+With one Spark row per event, row handling would dominate the operator's time (docs/adr/0038).
 
 The layout is a header (magic, version, row count and directory length), the directory as JSON, the columns, and the
 values of the control records. In a large chunk, each column has the narrowest integer type that fits the differences

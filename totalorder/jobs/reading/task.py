@@ -36,6 +36,9 @@ def read(plan: ReadPlan, *, reader: RangeReader | None = None) -> Iterator[Chunk
 
 def read_sorted(plan: ReadPlan) -> Chunk | None:
     """Like `read`, but returns one chunk as `in_total_order` sorts it, or None if there are no records."""
+    precedence = {name: at for at, name in enumerate(plan.topic_order)} | {plan.control: -1}
+    ranges = sorted(plan.ranges, key=lambda one: (precedence.get(one.topic, len(precedence)), one.topic, one.partition))
+    plan = replace(plan, ranges=tuple(ranges))
     names = Names()
     pieces = list(_pieces(plan, names, pool.of(plan)))
     return in_total_order(_packed(plan, pieces, names)) if pieces else None

@@ -387,7 +387,7 @@ def query_conf(settings: Settings) -> dict[str, str]:
         conf["spark.sql.streaming.checkpointFileManagerClass"] = f"{_CHECKPOINTS}.FileSystemBasedCheckpointFileManager"
     conf |= {key: value for key, value in settings.spark.items() if key.startswith("spark.sql.")}
 
-    own = {"spark.sql.shuffle.partitions": str(settings.shards), _PROGRESS: str(KEPT_PROGRESS)}
+    own = {"spark.sql.shuffle.partitions": "1", _PROGRESS: str(KEPT_PROGRESS)}
     return pinned.with_pins(conf, pinned.EVERY_SESSION | pinned.DIALECT | pinned.CHECKPOINT | own)
 
 

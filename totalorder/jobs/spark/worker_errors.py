@@ -5,7 +5,8 @@ import json
 import math
 import re
 import shutil
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -72,6 +73,19 @@ class WorkerFailure(Exception):
         public = next(kind.__name__ for kind in type(error).__mro__ if hasattr(errors, kind.__name__))
         content = {"error": public, "what": error.what, "remedy": error.remedy}
         super().__init__(_MARK + json.dumps(content))
+
+
+@contextmanager
+def for_the_driver() -> Iterator[None]:
+    """Wraps an Error or a failed assertion in a worker, so that it survives the trip through Spark."""
+    try:
+        yield
+    except Error as error:
+        raise WorkerFailure(error) from error
+    except AssertionError as error:
+        if (defect := defect_in(error, stopped=STOPPED)) is None:
+            raise
+        raise WorkerFailure(defect) from error
 
 
 def limit_state_calls(client: Any) -> None:

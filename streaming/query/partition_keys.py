@@ -1,20 +1,20 @@
-"""Chooses the shards' grouping keys so that Spark's hash partitioner gives each shard its own shuffle partition.
+"""Chooses keys that Spark's hash partitioner sends to different shuffle partitions, one for each writing task.
 
-The keys 0 to K-1 would collide and leave cores idle. With four shards, they use only two shuffle partitions.
+The keys 0 to K-1 would collide and leave cores idle. With four tasks, they use only two shuffle partitions.
 """
 
 _SEED = 42  # The seed of Spark's hash partitioner.
 _MASK = 0xFFFFFFFF
 
 
-def shard_keys(shards: int) -> tuple[int, ...]:
-    """Returns each shard's grouping key: the smallest non-negative integer that hashes to that shard's partition."""
+def partition_keys(partitions: int) -> tuple[int, ...]:
+    """Returns the smallest non-negative integer that hashes to each of this many shuffle partitions."""
     found: dict[int, int] = {}
     key = 0
-    while len(found) < shards:
-        found.setdefault(spark_hash(key) % shards, key)
+    while len(found) < partitions:
+        found.setdefault(spark_hash(key) % partitions, key)
         key += 1
-    return tuple(found[shard] for shard in range(shards))
+    return tuple(found[partition] for partition in range(partitions))
 
 
 def spark_hash(value: int) -> int:
