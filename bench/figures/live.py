@@ -9,7 +9,7 @@ import numpy as np
 
 from totalorder.bench.figures.load import publish_keys, receive_stamps
 from totalorder.bench.harness.batches import BatchTimes
-from totalorder.bench.harness.cluster import Cluster
+from totalorder.bench.harness.cluster import Cluster, subscribe
 from totalorder.bench.harness.latency import Receiver, percentiles_ms
 from totalorder.bench.harness.lifecycle import Resource
 from totalorder.bench.harness.outcome import progress
@@ -124,7 +124,7 @@ class _Domain(Resource):
 
     def _open(self, stack: ExitStack) -> None:
         rows = self._subscriptions.tolist()
-        self._cluster.subscribe(self._settings, [[topic_name(topic) for topic in row] for row in rows])
+        subscribe(self._settings, [[topic_name(topic) for topic in row] for row in rows])
         self._times = BatchTimes(stack.enter_context(self._cluster.sequencing(self._settings)))
         self._until_read(len(rows))
         self._receiver = stack.enter_context(Receiver(receive_stamps, self._cluster.servers, self._settings.domain))

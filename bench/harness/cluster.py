@@ -4,7 +4,7 @@ import logging
 import os
 import shutil
 import tempfile
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from pathlib import Path
 
@@ -45,6 +45,26 @@ def copies_of(topics: Sequence[str]) -> tuple[str, ...]:
     return tuple(_COPIES + topic for topic in topics)
 
 
+def log_only_warnings() -> None:
+    """Quietens the jobs that run in this process."""
+    configure_logging("console")
+    structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.WARNING))
+
+
+def subscribe(settings: Settings, subscriptions: Sequence[Sequence[str]]) -> None:
+    """Creates the domain's internal topics and writes subscribe requests before the job's first run."""
+    topics = TopicAdmin(settings)
+    topics.create(own_topics(settings))
+    topics.close()
+    with kafka_clients.producer(settings.bootstrap_servers) as producer:
+        for number, names in enumerate(subscriptions):
+            request = Subscribe(
+                id=f"s{number}", generation=1, nonce="n", topics=tuple(names), lease_s=0, stamps_ends={}
+            )
+            producer.send(settings.own_topics.control, value=encode_request(request))
+        producer.flush(_SEND_S)
+
+
 class Cluster(Resource):
     """A context manager for one broker and one Spark session, which is started with `settings` such as the master.
 
@@ -53,14 +73,15 @@ class Cluster(Resource):
 
     spark: SparkSession
 
-    def __init__(self, topics: Sequence[str], *, partitions: int = 1, **settings: object) -> None:
+    def __init__(
+        self, topics: Sequence[str], *, partitions: int = 1, spark: Mapping[str, str] = {}, **settings: object
+    ) -> None:
         self.topics = tuple(topics)
         self._partitions = partitions
-        self._given = {"spark": _CONSUMERS, **settings}
+        self._given = {**settings, "spark": _CONSUMERS | dict(spark)}
 
     def _open(self, stack: ExitStack) -> None:
-        configure_logging("console")
-        structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.WARNING))
+        log_only_warnings()
         self.folder = Path(tempfile.mkdtemp(prefix="totalorder-bench-"))
         stack.callback(shutil.rmtree, self.folder, ignore_errors=True)
         # Sets the log directory and listening address of a local cluster's executors.
@@ -74,19 +95,6 @@ class Cluster(Resource):
         """Returns the settings for a new domain over the cluster's topics."""
         own = {"domain": domain, "bootstrap_servers": self.servers, "checkpoint_dir": str(self.folder / domain)}
         return make_settings(**{"topics": self.topics, **self._given, **more, **own})
-
-    def subscribe(self, settings: Settings, subscriptions: Sequence[Sequence[str]]) -> None:
-        """Creates the domain's internal topics and writes subscribe requests before the job's first run."""
-        topics = TopicAdmin(settings)
-        topics.create(own_topics(settings))
-        topics.close()
-        with kafka_clients.producer(self.servers) as producer:
-            for number, names in enumerate(subscriptions):
-                request = Subscribe(
-                    id=f"s{number}", generation=1, nonce="n", topics=tuple(names), lease_s=0, stamps_ends={}
-                )
-                producer.send(settings.own_topics.control, value=encode_request(request))
-            producer.flush(_SEND_S)
 
     def running(self, kind: str, settings: Settings, partitions: int = 1) -> AbstractContextManager[StreamingQuery]:
         """Runs the baseline if `kind` is "copy", the tuned baseline if it is "tuned", and otherwise the job."""

@@ -41,6 +41,8 @@ def draw(path: Path, panels: Sequence[Panel]) -> Path:
     """Draws two panels per row, creates the directory if needed and returns the path."""
     rows, columns = (len(panels) + 1) // 2, min(2, len(panels))
     with drawing(path, rows, columns, inches=(5.2 * columns, 4.4 * rows), dpi=80) as (figure, _):
+        for unused in figure.axes[len(panels) :]:
+            unused.remove()
         for axes, panel in zip(figure.axes, panels, strict=True):
             _draw(axes, panel)
     return path

@@ -3,7 +3,7 @@
 The baseline uses Spark's and Kafka's default settings, and the tuned baseline uses the job's settings. All three run in
 alternating trials in one Spark session, with the same JVM, file system and local broker.
 
-The baselines copy four topics in four tasks, and the job has one shard in one task. Values are 200 random bytes.
+The baselines copy four topics in four tasks, and the job takes one cut for each core. Values are 200 random bytes.
 Throughput excludes the first and the last partial batch. The backlog's timestamps are spaced as if it were published at
 5,000 events/s, so the topics interleave in the order.
 """
@@ -14,7 +14,7 @@ from itertools import chain, product
 from typing import Any
 
 from totalorder.bench.harness.batches import BatchTime, BatchTimes, events_per_s, whole_batches
-from totalorder.bench.harness.cluster import Cluster
+from totalorder.bench.harness.cluster import Cluster, subscribe
 from totalorder.bench.harness.load import fill
 from totalorder.bench.harness.outcome import Outcome, Request, Size, Table, cell, progress
 from totalorder.bench.harness.topics import TOPICS
@@ -65,7 +65,7 @@ def run(request: Request) -> Outcome:
 def _trial(cluster: Cluster, plan: JobPlan, kind: str, number: int) -> list[BatchTime]:
     settings = cluster.settings(f"backlog-{kind}-{number}")
     if kind == "job":
-        cluster.subscribe(settings, [TOPICS])
+        subscribe(settings, [TOPICS])
     with cluster.running(kind, settings) as query:
         return whole_batches(BatchTimes(query).until_read(plan.events, _TIMEOUT_S))
 

@@ -64,6 +64,12 @@ _REPLICAS = {
     "only": _only("constraints, queries, requests, deploy or rows. The part rows runs only if you name it."),
     "trials": _TRIALS,
 }
+_SCALE = _OUT | {
+    "only": _only("paper, single, ordering, lineage, copy or audit, and with --against rate, job or latency."),
+    "tasks": _option(str | None, "--tasks K,…", "Numbers of tasks, up to 64.  [default: 1,4,16]"),
+    "cut": _number("--cut", 1_000, 1_000_000, "Events for each task, instead of each workload's default."),
+    "against": _option(Path | None, "--against PYTHON", "Compare with the release that this interpreter has."),
+}
 
 
 class _Benchmark(NamedTuple):
@@ -88,7 +94,7 @@ _BENCHMARKS = {
     ),
     "bytes": _Benchmark("Broker storage that stamps use per event.", _OUT),
     "growth": _Benchmark("Cost of an event and of a subscription as topics and subscriptions grow.", _OUT),
-    "shards": _Benchmark("The sequencer job with 1, 2 and 4 shards on separate executors."),
+    "scale": _Benchmark("Work and span of the Spark jobs with k tasks, and their serial CPU time.", _SCALE),
     "figures": _Benchmark("The paper's figures, measured on this machine.", _OUT),
     "relay": _Benchmark("Fan-out, memory and failover of relays."),
     "scribe": _Benchmark(

@@ -1,0 +1,84 @@
+"""Runs the lineage job at each k. Its events are those of `bench lineage`: four topics and one subscriber."""
+
+import sys
+from typing import Any
+
+from pyspark.sql import SparkSession
+
+from totalorder import Subscriber
+from totalorder.bench.harness.cluster import log_only_warnings
+from totalorder.bench.harness.deployment import DOMAIN, Deployment, deployed
+from totalorder.bench.harness.outcome import progress
+from totalorder.bench.scale.account import Run, Trigger, account
+from totalorder.bench.scale.against import output_of
+from totalorder.bench.scale.backlog import ScalePlan
+from totalorder.bench.scale.meter import Meter
+from totalorder.errors import Error
+from totalorder.sinks.runner import SPARK, Lineage
+from totalorder.sinks.session import end_session, start_delta_session
+from totalorder.sinks.settings import LineageSettings
+
+_PARTITIONS, _RATE, _AT_ONCE, _TIMEOUT_S = 8, 400_000, 10_000, 600.0
+_SUBSCRIBER = "audited"
+_WARM_UPS = (1, 2, 2)
+"""The k of each discarded run."""
+
+
+def measure(plan: ScalePlan) -> list[Run]:
+    """Returns a run for each k. Each appends a new backlog to the same tables, in the same JVM."""
+    progress("Starting a broker, the sequencer and Spark")
+    log_only_warnings()
+    with Meter() as meter, deployed(_PARTITIONS) as deployment:
+        deployment.start_job()
+        deployment.subscribe(_SUBSCRIBER)
+        root = str(deployment.processes.folder / "tables")
+        settings = LineageSettings(domain=DOMAIN, bootstrap_servers=deployment.servers, tables=root)
+        spark = start_delta_session("lineage", SPARK | meter.conf, root=root)
+        try:
+            runs = []
+            for k in (*_WARM_UPS, *plan.ks):
+                _deliver(deployment, events := k * plan.cuts["lineage"])
+                runs.append(run := _run(meter, spark, settings, k, events))
+                progress(f"Lineage, k = {k}: work {run['work_s']:.2f} s, span {run['span_s']:.2f} s")
+        finally:
+            end_session(spark)
+    return runs[len(_WARM_UPS) :]
+
+
+def _deliver(deployment: Deployment, events: int) -> None:
+    """Publishes events, and acknowledges them so that they have receipts."""
+    deployment.publish(events, _RATE)
+    where: dict[str, Any] = {"domain": DOMAIN, "bootstrap_servers": deployment.servers}
+    with Subscriber(deployment.topics, id=_SUBSCRIBER, start_timeout_s=_TIMEOUT_S, **where) as subscriber:
+        while events > 0:
+            if not (batch := subscriber.poll_batch(_AT_ONCE, _TIMEOUT_S)):
+                raise Error(f"Delivery has stalled with {events:,} events left")
+            events -= len(batch)
+            subscriber.ack(batch)
+
+
+def _run(meter: Meter, spark: SparkSession, settings: LineageSettings, k: int, events: int) -> Run:
+    with meter.recording(spark, k) as recording, Lineage(settings, until_caught_up=True, spark=spark) as lineage:
+        if not lineage.wait(_TIMEOUT_S * k) or not lineage.written.events == lineage.written.deliveries == events:
+            raise Error(f"The lineage job has not recorded {events:,} events: {lineage.written}")
+
+    starts, ends = zip(*recording.triggers.values(), strict=True)
+    whole = Trigger(start_s=min(starts), end_s=max(ends), events=events)
+    return {"k": k} | account([whole], recording.tasks, recording.samples)
+
+
+def largest_audit_share(events: int, k: int) -> float:
+    """Returns the largest share of the rows in any audit's task, with one topic and one subscriber."""
+    progress(f"Recording and auditing {events:,} events")
+    with deployed(1) as deployment:
+        job = deployment.start_job()
+        deployment.subscribe(_SUBSCRIBER)
+        _deliver(deployment, events)
+        deployment.stop(job)
+
+        root = str(deployment.processes.folder / "tables")
+        lineage = deployment.launch("lineage", "--tables", root, "--until-caught-up")
+        deployment.processes.dismiss([lineage], timeout_s=_TIMEOUT_S)
+        lines = output_of(sys.executable, "-m", "totalorder.bench.lineage.audit_shares", root, str(k)).splitlines()
+    # The first read of the files is reported in parentheses. It is no audit, and follows the tables' row groups.
+    return max(float(share) for share, name in (line.split(maxsplit=1) for line in lines) if not name.startswith("("))
