@@ -17,7 +17,6 @@ spec:
     - --bootstrap-servers=kafka:9092
     - --topics=orders,payments
     - --checkpoint-dir=hdfs://namenode:8020/totalorder/shop
-    - --shards=2
     - --trigger-ms=auto
     - --log-format=json
     - --kafka-config=/etc/totalorder/kafka/client.properties

@@ -35,6 +35,8 @@ ENV_PREFIX = "TOTALORDER_"
 DAY_MS = 86_400_000
 _OTHER_VARIABLES = ("cache", "ivy_settings", "to_bootstrap_servers", "to_kafka_config")
 """Options that exist only as environment variables, and an export's settings that resemble those of the jobs."""
+REMOVED = ("shards", "reading_tasks")
+"""The sequencer's settings that earlier releases had."""
 _TYPO_SIMILARITY = 0.8
 """The similarity at which a name counts as a typo. It allows two swapped letters in the shortest, five-letter name."""
 
@@ -168,8 +170,9 @@ class Settings(BaseSettings):
     """What to do when retention removes events before they are stamped. "fail" stops the job. "record" continues and
     gives the loss a place in the order, so that every subscriber is notified."""
     max_events_per_batch: int = Field(default=100_000, ge=1, le=10_000_000)
-    """The approximate maximum number of events in a micro-batch. If it is not set, a batch may take 100,000, or
-    what the job stamps in two `trigger_ms` or 4 s if that is more, up to 1,000,000 events."""
+    """The approximate maximum number of events in a batch. A trigger takes up to one batch for each executor core. If
+    it is not set, a batch may take 100,000 events, or up to 1,000,000 if a task stamps them within 4 s. Without a
+    backlog, that time is also at most two `trigger_ms`."""
     look_ms: float = Field(default=5.0, ge=1, le=10_000)
     """The minimum interval between offset samples. A sample reads the end offsets of all partitions, and the events
     between two samples form a slice of the order. The job samples less often if the domain is idle or if sampling would
@@ -391,6 +394,8 @@ def load[S: BaseSettings](model: type[S], config: Path | None, flags: Mapping[st
         SettingsError: A setting is unknown, missing or invalid.
     """
     table, as_written = read_tables(config) if config else ({}, {})
+    if issubclass(model, Settings):
+        refuse_removed({key: f"{key} in {config}" for key in table} | _variables())
     _refuse_misplaced(table, model, config)
     _refuse_unknown(table, model.model_fields, f"in {config}")
     for name, field in model.model_fields.items():
@@ -418,6 +423,7 @@ def make_settings(**values: Any) -> Settings:
     Raises:
         SettingsError: A setting is unknown, missing or invalid.
     """
+    refuse_removed({key: key for key in values})
     _refuse_unknown(values, Settings.model_fields, "among the values given")
     values = _over_properties(values)
     return _checked(_reading(Settings, environment=False, table={}), values)
@@ -606,6 +612,15 @@ def _refuse_ambiguous(model: type[BaseSettings], as_written: Mapping[str, Any], 
                 f"Ambiguous number: {origin} is {text}",
                 remedy=f"Write {text.replace('.', '')} or {text.removesuffix('.000')}",
             )
+
+
+def refuse_removed(origins: Mapping[str, str]) -> None:
+    """Raises SettingsError for a removed setting. `origins` has the flag, variable or key of each given setting."""
+    if found := [origins[name] for name in REMOVED if name in origins]:
+        raise SettingsError(
+            f"Setting was removed: {' and '.join(found)}. The job now divides its work among the executors' cores",
+            remedy=f"Remove {'it' if len(found) == 1 else 'them'}. An existing checkpoint continues",
+        )
 
 
 def _refuse_unknown(table: object, known: Iterable[str], where: str) -> None:

@@ -91,7 +91,7 @@ def test_the_spark_application_has_valid_arguments():
     assert flags["metrics_port"] == spec["driver"]["ports"][0]["containerPort"]
     assert str(flags["kafka_config"]).startswith(f"{spec['executor']['secrets'][0]['path']}/")
     settings = load_settings(None, {key: value for key, value in flags.items() if value and key != "kafka_config"})
-    assert settings.shards == spec["executor"]["instances"] * spec["executor"]["cores"]
+    assert settings.topics == ("orders", "payments")
 
 
 def test_the_lineage_application_has_valid_arguments_and_the_sequencers_image():

@@ -61,17 +61,16 @@ def test_a_killed_sequencer_lineage_the_audits_and_the_source(version, domain, t
 
 @pytest.mark.long
 def test_a_domain_moves_to_an_older_spark_by_recovery_and_to_a_newer_one_as_it_is(domain, tmp_path, monkeypatch):
-    shards = ("--shards", 2)
-    with sequence(domain, tmp_path / "first", *shards) as job:
+    with sequence(domain, tmp_path / "first") as job:
         domain.pass_events(job)
     with monkeypatch.context() as older:
         sparks.select("4.0.1", older)
-        with sequence(domain, tmp_path / "first", *shards) as job:
+        with sequence(domain, tmp_path / "first") as job:
             job.until("it is refused", lambda: any("needs a newer Spark" in line for line in job.lines))
-        output_of(TOTALORDER, "recover", *flags(domain, tmp_path / "second"), *shards)
-        with sequence(domain, tmp_path / "second", *shards) as job:
+        output_of(TOTALORDER, "recover", *flags(domain, tmp_path / "second"))
+        with sequence(domain, tmp_path / "second") as job:
             domain.pass_events(job)
-    with sequence(domain, tmp_path / "second", *shards) as job:
+    with sequence(domain, tmp_path / "second") as job:
         domain.pass_events(job)
     assert json.loads((tmp_path / "second/domain.json").read_text())["operator"] == "applyInPandasWithState"
 

@@ -267,7 +267,7 @@ def test_a_frozen_driver_that_wakes_after_its_replacement_ends_and_damages_nothi
         ):
             with traffic(publisher, topics):
                 with pytest.raises(to.PreflightFailed, match="Fixed setting changed"):
-                    Sequencer(settings_for(**flags, shards=2), spark=spark).start()
+                    Sequencer(settings_for(**flags, keyframe_every=7), spark=spark).start()
                 reader.until_delivered(len(publisher.acknowledged) + 30)
                 assert first.running, "a driver with wrong settings fences nobody"
                 first.until("a snapshot of its state", lambda: any(tmp_path.glob("runs/*/query/state/0/0/*.zip")))

@@ -254,9 +254,7 @@ def test_replanned_batch_ignores_the_state_that_its_first_attempt_committed(
 
     Later processes load the state of the last attempt.
     """
-    settings = settings_for(
-        domain, log.servers, tmp_path / "first", topics=(log.a, log.b), shards=1, on_data_loss="record"
-    )
+    settings = settings_for(domain, log.servers, tmp_path / "first", topics=(log.a, log.b), on_data_loss="record")
     with Sequencer(settings, spark=spark) as sequencer:
         log.publish(log.a, 3)
         until_stamped(sequencer, log)

@@ -66,6 +66,7 @@ def test_replicas_of_0_11_0_are_upgraded_one_at_a_time(broker, new_topic, unique
         closing(TopicInspector(servers, {})) as inspector,
         ExitStack() as stack,
     ):
+        job.stamps_version = 4  # The job is upgraded after the replicas.
         job.wait_for_slice_log()
         for replica in ("eu", "us"):
             start(replica, is_old=True)
@@ -75,6 +76,7 @@ def test_replicas_of_0_11_0_are_upgraded_one_at_a_time(broker, new_topic, unique
         for replica, text in (("eu", "b"), ("us", "c"), ("new", "d")):
             start(replica)
             enter(text)
+        job.stamps_version = 5
         for replica, text in (("eu", "e"), ("us", "f"), ("new", "g"), ("newer", "h")):
             start(replica, own_topic=None)
             enter(text)

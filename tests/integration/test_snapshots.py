@@ -51,9 +51,7 @@ def test_running_job_writes_a_snapshot_and_is_recovered_from_it(
     monkeypatch.setattr(snapshots, "FIRST_S", 0.0)
     monkeypatch.setattr(snapshots, "EVERY_S", 1.0)
     topic = new_topic("a", partitions=2)
-    settings = settings_for(
-        unique_name("told"), broker.bootstrap_servers, tmp_path / "state", topics=(topic,), shards=2
-    )
+    settings = settings_for(unique_name("told"), broker.bootstrap_servers, tmp_path / "state", topics=(topic,))
     names = settings.own_topics
 
     def reached() -> int:
@@ -75,8 +73,8 @@ def test_running_job_writes_a_snapshot_and_is_recovered_from_it(
             wait_until(lambda: is_told(21), "a second snapshot is written", bound_s=START_BOUND_S)
             (mark,) = log_reader.marks(settings, 9)
             assert mark.stamps_ends is not None
-            assert (mark.shards, mark.topic_order) == (2, settings.topic_order)
-            again = settings.model_copy(update={"checkpoint_dir": str(tmp_path / "again"), "shards": 1})
+            assert mark.topic_order == settings.topic_order
+            again = settings.model_copy(update={"checkpoint_dir": str(tmp_path / "again")})
             expire(kafka_admin, settings)
             report = recover(again, check=True)
             assert (report.snapshot, report.batch, report.g, report.subscriptions) == (mark.batch, mark.batch, 21, 1)

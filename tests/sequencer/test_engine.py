@@ -1,11 +1,11 @@
-"""Compares the engine with the reference implementation, and with itself under different batching and sharding."""
+"""Compares the engine with the reference implementation, and with itself under different batching."""
 
 import random
 from dataclasses import replace
 
 import numpy as np
 import pytest
-from builders.engine_input import DOMAIN, configs, full_stamps, rows_of, run, same_rows
+from builders.engine_input import DOMAIN, engine_config, full_stamps, rows_of, run, same_rows
 from builders.sources import bare
 from hypothesis import given, strategies as st
 from models.reference import Change, Event, Item, change, events, reference_clock, reference_stamps
@@ -50,15 +50,14 @@ def cut(rows: list[Row], rng: random.Random) -> list[list[Row]]:
 @given(
     items=histories,
     m=ms,
-    shards=st.integers(1, 4),
     keyframe_every=st.integers(1, 5),
     rng=st.randoms(use_true_random=False),
 )
 def test_stamps_are_what_counting_from_scratch_gives(
-    items: list[Item], m: int, shards: int, keyframe_every: int, rng: random.Random
+    items: list[Item], m: int, keyframe_every: int, rng: random.Random
 ) -> None:
     batches = cut(rows_of(items, rng if rng.random() < 0.5 else None), rng)
-    _, effects = run(batches, configs(shards=shards, m=m, keyframe_every=keyframe_every))
+    _, effects = run(batches, engine_config(m=m, keyframe_every=keyframe_every))
     stamped = [batch for effect in effects for batch in effect.stamps]
     assert full_stamps(stamped) == reference_stamps(items, m, opening=True)
 
@@ -67,8 +66,8 @@ def test_stamps_are_what_counting_from_scratch_gives(
 @given(items=histories, m=ms, rng=st.randoms(use_true_random=False))
 def test_delta_coding_leaves_out_only_what_did_not_advance(items: list[Item], m: int, rng: random.Random) -> None:
     batches = cut(rows_of(items), rng)
-    _, small = run(batches, configs(m=m, keyframe_every=10**6))
-    _, full = run(batches, configs(m=m, keyframe_every=1))
+    _, small = run(batches, engine_config(m=m, keyframe_every=10**6))
+    _, full = run(batches, engine_config(m=m, keyframe_every=1))
     written = sum(len(batch.rows.entry_topic) for effect in small for batch in effect.stamps)
     assert written <= sum(len(batch.rows.entry_topic) for effect in full for batch in effect.stamps)
     assert full_stamps(batch for effect in small for batch in effect.stamps) == full_stamps(
@@ -77,47 +76,31 @@ def test_delta_coding_leaves_out_only_what_did_not_advance(items: list[Item], m:
 
 
 @pytest.mark.slow
-@given(items=histories, shards=st.integers(2, 4), rng=st.randoms(use_true_random=False))
-def test_shard_count_does_not_affect_the_output(items: list[Item], shards: int, rng: random.Random) -> None:
-    batches = cut(rows_of(items), rng)
-    _, one = run(batches, configs())
-    states, many = run(batches, configs(shards=shards))
-    key = lambda batch: (batch.batch, batch.partition)  # noqa: E731
-    assert [b.digest for b in sorted((b for e in one for b in e.stamps), key=key)] == [
-        b.digest for b in sorted((b for e in many for b in e.stamps), key=key)
-    ]
-    assert [a for e in one for a in e.answers] == [a for e in many for a in e.answers]
-    for state in states:
-        assert state.cold.subscriptions == states[0].cold.subscriptions
-        assert state.hot.clocks.tolist() == states[0].hot.clocks.tolist()
-
-
-@pytest.mark.slow
 @given(items=histories, m=ms, rng=st.randoms(use_true_random=False))
 def test_rows_in_any_order_give_the_same_content(items: list[Item], m: int, rng: random.Random) -> None:
     batches = cut(rows_of(items), rng)
-    _, one = run(batches, configs(m=m))
-    _, other = run([rng.sample(batch, len(batch)) for batch in batches], configs(m=m))
-    assert [b.digest for e in one for b in e.stamps] == [b.digest for e in other for b in e.stamps]
+    _, one = run(batches, engine_config(m=m))
+    _, other = run([rng.sample(batch, len(batch)) for batch in batches], engine_config(m=m))
+    assert [b.checksum for e in one for b in e.stamps] == [b.checksum for e in other for b in e.stamps]
     assert [e.answers for e in one] == [e.answers for e in other]
 
 
 @pytest.mark.slow
-@given(items=histories, shards=st.integers(1, 2), rng=st.randoms(use_true_random=False))
-def test_claims_have_no_place_in_the_order(items: list[Item], shards: int, rng: random.Random) -> None:
+@given(items=histories, rng=st.randoms(use_true_random=False))
+def test_claims_have_no_place_in_the_order(items: list[Item], rng: random.Random) -> None:
     batches = cut(rows_of(items), rng)
     claimed: list[list[Row]] = []
     for at, batch in enumerate(batches):
         claims = [claim_row(10**4 + 3 * at + more, rng.randrange(60)) for more in range(3)]
         claimed += [claims[:1], rng.sample(batch + claims[1:], len(batch) + 2)]
-    _, one = run(batches, configs(shards=shards))
-    _, other = run(claimed, configs(shards=shards))
+    _, one = run(batches, engine_config())
+    _, other = run(claimed, engine_config())
     assert [told(effect) for effect in other if effect != Effects()] == [told(effect) for effect in one]
     assert len(other) == 2 * len(one)
 
 
 def told(effect: Effects) -> tuple[object, ...]:
-    return effect.answers, [batch.digest for batch in effect.stamps], effect.events, effect.controls
+    return effect.answers, [batch.checksum for batch in effect.stamps], effect.events, effect.controls
 
 
 def claim_row(offset: int, timestamp_ms: int) -> Row:
@@ -128,7 +111,7 @@ def claim_row(offset: int, timestamp_ms: int) -> Row:
 @given(items=histories, rng=st.randoms(use_true_random=False))
 def test_every_partition_gets_a_frontier_for_every_batch(items: list[Item], rng: random.Random) -> None:
     batches = cut(rows_of(items), rng)
-    _, effects = run(batches, configs(partitions=3))
+    _, effects = run(batches, engine_config(partitions=3))
     ends = np.cumsum([len(batch) for batch in batches]).tolist()
     previous: dict[int, str] = {}
     for number, (effect, end) in enumerate(zip(effects, ends, strict=True), 1):
@@ -136,7 +119,7 @@ def test_every_partition_gets_a_frontier_for_every_batch(items: list[Item], rng:
         for batch in effect.stamps:
             assert (batch.batch, batch.g) == (number, end)
             assert batch.previous_digest == previous.get(batch.partition, batch.previous_digest)
-            assert batch.digest == batch.compute_digest()
+            assert batch.is_intact
             assert all(stamps_partition(batch.names[t], 3) == batch.partition for t in set(batch.rows.topic.tolist()))
             previous[batch.partition] = batch.digest
 
@@ -145,7 +128,7 @@ def test_every_partition_gets_a_frontier_for_every_batch(items: list[Item], rng:
 def test_a_grant_is_a_consistent_cut(items: list[Item], rng: random.Random) -> None:
     rows = rows_of(items)
     batches = cut(rows, rng)
-    _, effects = run(batches, configs())
+    _, effects = run(batches, engine_config())
     answers = {answer.g: answer for effect in effects for answer in effect.answers}
     held: dict[str, frozenset[str]] = {}
     for g, item in enumerate(items, 1):
@@ -176,7 +159,7 @@ def test_a_grant_is_a_consistent_cut(items: list[Item], rng: random.Random) -> N
 
 def test_control_records_take_positions_and_carry_the_frontier_of_grants() -> None:
     items = [change("r", "TX"), *events("TX"), change("s", "X"), *events("X")]
-    _, effects = run([rows_of(items)[:3], rows_of(items)[3:]], configs())
+    _, effects = run([rows_of(items)[:3], rows_of(items)[3:]], engine_config())
     assert [(e.stamps[0].g, e.stamps[0].control_g) for e in effects] == [(3, 1), (5, 4)]
 
 
@@ -190,7 +173,7 @@ def test_pending_entries_accumulate_across_changes_and_batches() -> None:
         Event("T"),
     ]
     rows = rows_of(items)
-    _, effects = run([rows[:2], rows[2:3], rows[3:5], rows[5:]], configs(keyframe_every=10**6))
+    _, effects = run([rows[:2], rows[2:3], rows[3:5], rows[5:]], engine_config(keyframe_every=10**6))
     stamps = full_stamps(batch for effect in effects for batch in effect.stamps)
     assert stamps == reference_stamps(items, 1)
     assert stamps[-1].entries == {"X": 0, "Y": 0, "Z": 0}
@@ -216,18 +199,18 @@ def test_repeated_stale_and_malformed_requests_are_answered_and_change_nothing()
         b"{}",
         b'{"v":2,"kind":"subscribe","id":"r"}',
     ]
-    states, effects = run([[control(offset, value) for offset, value in enumerate(values)]], configs())
+    state, effects = run([[control(offset, value) for offset, value in enumerate(values)]], engine_config())
     answers = effects[0].answers
     assert [type(answer) for answer in answers] == [Grant, Repeated] + [Rejection] * 5
     assert [answer.g for answer in answers] == list(range(1, 8))
     assert [answer.generation for answer in answers[2:]] == [1, 1, 0, 0, 1]  # type: ignore[union-attr]
     assert "generation 1 does not follow" in answers[2].reason  # type: ignore[union-attr]
     assert "version 2" in answers[6].reason  # type: ignore[union-attr]
-    assert states[0].cold.subscriptions["r"].generation == 1
+    assert state.cold.subscriptions["r"].generation == 1
 
 
 def test_a_lease_ends_at_the_start_of_a_batch_unless_renewed() -> None:
-    state = initial_state(configs()[0])
+    state = initial_state(engine_config())
     state, _ = step(state, Batch.of(1_000, [control(0, subscribe(1, lease_s=10))]), {})
     renew = encode_request(Renew(id="r", generation=1, nonce="n"))
     state, done = step(state, Batch.of(9_000, [control(1, renew)]), {})
@@ -247,9 +230,9 @@ def test_a_lease_ends_at_the_start_of_a_batch_unless_renewed() -> None:
 
 def test_events_without_a_topic_take_no_position_and_are_listed() -> None:
     rows = [Row("all", 0, 0, 1, ""), Row("all", 0, 1, 2, "T"), Row("all", 0, 2, 3, "")]
-    _, (done,) = run([rows], configs(partitions=1))
+    _, (done,) = run([rows], engine_config(partitions=1))
     assert done.unroutable == (("all", 0, 0), ("all", 0, 2))
-    _, (turned,) = run([rows[::-1]], configs(partitions=1))
+    _, (turned,) = run([rows[::-1]], engine_config(partitions=1))
     assert turned.unroutable == done.unroutable, "the result must not depend on the row order"
     assert done.events == 1
     assert done.stamps[0].rows.g.tolist() == [1]
@@ -258,12 +241,12 @@ def test_events_without_a_topic_take_no_position_and_are_listed() -> None:
 
 def test_an_offset_that_comes_back_stops_the_job() -> None:
     with pytest.raises(StateError, match=r"already processed: offset 1 of all\[0\], but the next expected offset is 2"):
-        run([[Row("all", 0, 1, 1, "T")], [Row("all", 0, 1, 1, "T")]], configs())
+        run([[Row("all", 0, 1, 1, "T")], [Row("all", 0, 1, 1, "T")]], engine_config())
 
 
 def test_a_new_partition_starts_at_the_recorded_offset() -> None:
     """A grant that precedes the partition's first event, in the same batch, reports the recorded start offset."""
-    state = initial_state(configs()[0])
+    state = initial_state(engine_config())
     starts = {bare("all", 0): 5, bare("all", 1): 9}
     rows = [control(0, subscribe(1), at=0), Row("all", 0, 5, 1, "T"), control(1, subscribe(2), at=2)]
     _, done = step(state, Batch.of(10, rows), starts)
@@ -272,7 +255,7 @@ def test_a_new_partition_starts_at_the_recorded_offset() -> None:
 
 
 def test_by_kafka_topic_a_grant_names_only_the_partitions_of_its_topics() -> None:
-    config = replace(configs()[0], topic_by="topic")
+    config = replace(engine_config(), topic_by="topic")
     rows = [Row("T", 0, 0, 1, "T"), Row("X", 0, 0, 1, "X"), control(0, subscribe(1), at=2)]
     _, done = step(initial_state(config), Batch.of(10, rows), {})
     (grant,) = done.answers
@@ -281,7 +264,7 @@ def test_by_kafka_topic_a_grant_names_only_the_partitions_of_its_topics() -> Non
 
 
 def test_an_empty_batch_is_no_batch() -> None:
-    state = initial_state(configs()[0])
+    state = initial_state(engine_config())
     after, done = step(state, Batch.of(1, []), {})
     assert after is state
     assert done.stamps == ()
@@ -289,8 +272,8 @@ def test_an_empty_batch_is_no_batch() -> None:
 
 def test_stamps_carry_the_event_they_were_made_for() -> None:
     rows = [Row("b", 2, 0, 1, "T", 11), Row("a", 0, 0, 1, "T", 22)]
-    _, (done,) = run([rows], configs(partitions=1))
+    _, (done,) = run([rows], engine_config(partitions=1))
     stamped = done.stamps[0]
     assert [stamped.sources[i] for i in stamped.rows.source] == [bare("a"), bare("b", 2)]
     assert stamped.rows.crc.tolist() == [22, 11]
-    assert not same_rows(stamped, run([rows[:1]], configs(partitions=1))[1][0].stamps[0])
+    assert not same_rows(stamped, run([rows[:1]], engine_config(partitions=1))[1][0].stamps[0])

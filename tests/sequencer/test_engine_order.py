@@ -4,7 +4,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import replace
 
 import pytest
-from builders.engine_input import DOMAIN, configs
+from builders.engine_input import DOMAIN, engine_config
 from hypothesis import given, strategies as st
 from models.reference import Logged, reference_order
 
@@ -43,7 +43,7 @@ def test_a_batch_is_stamped_in_the_order_of_its_definition(
     records: list[Logged], time_ms: int, topic_order: list[str], known: list[str], by_slice: bool
 ) -> None:
     """Earlier batches of one event each assign the ranks."""
-    state = initial_state(configs(partitions=1)[0])
+    state = initial_state(engine_config(partitions=1))
     for name in known:
         state, _ = step(state, Batch.of(time_ms, [Row(name, 7, 0, 0, "T")]), {})
     _, done = step(
@@ -83,7 +83,7 @@ def test_the_order_of_topics_decides_between_equal_times_of_one_slice_only() -> 
 
 
 def stamped_topics(rows: Iterable[Row], topic_order: tuple[str, ...] = ()) -> str:
-    _, done = step(initial_state(configs(partitions=1)[0]), Batch.of(10, rows, topic_order=topic_order), {})
+    _, done = step(initial_state(engine_config(partitions=1)), Batch.of(10, rows, topic_order=topic_order), {})
     return "".join(name for name, *_ in places_of(done))
 
 
@@ -92,17 +92,18 @@ def test_a_slice_that_falls_along_a_partition_stops_the_job() -> None:
     with pytest.raises(
         StateError, match=r"offset 4 of all\[0\] is in slice 1 of cut 7, but an earlier offset is in a later"
     ):
-        step(initial_state(configs()[0]), Batch.of(10, rows, cut=7), {})
+        step(initial_state(engine_config()), Batch.of(10, rows, cut=7), {})
     rows = [Row(CONTROL, 0, 0, control=b"", slice=1), Row(CONTROL, 0, 1, control=b"")]
     with pytest.raises(StateError, match=r"offset 1 of d.control\[0\] is in slice 0 of cut 1"):
-        step(initial_state(configs()[0]), Batch.of(10, rows), {})
+        step(initial_state(engine_config()), Batch.of(10, rows), {})
 
 
 def test_stamps_name_the_cut_and_answer_for_it_with_their_digest() -> None:
-    _, done = step(initial_state(configs(partitions=1)[0]), Batch.of(10, [Row("all", 0, 0, 1, "T")], cut=7), {})
+    _, done = step(initial_state(engine_config(partitions=1)), Batch.of(10, [Row("all", 0, 0, 1, "T")], cut=7), {})
     (stamped,) = done.stamps
     assert stamped.cut == 7
-    assert replace(stamped, cut=8).compute_digest() != stamped.digest == stamped.compute_digest()
+    assert stamped.is_intact
+    assert not replace(stamped, cut=8).is_intact
 
 
 def test_a_batch_with_a_topic_twice_in_the_order_is_refused() -> None:

@@ -7,13 +7,14 @@ regenerates them when a format changes.
 import json
 import re
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pytest
 from builders.cuts import runs
-from builders.engine_input import configs, rows_of, run
+from builders.engine_input import engine_config, rows_of, run
 from format_vectors import (
     VECTORS,
     VERSIONS,
@@ -32,9 +33,9 @@ from models.formats_reader import (
     answer_key,
     blake2b,
     columns_of,
-    digest_of,
     first_digest,
     in_order,
+    is_intact,
     join_parts,
     key_print,
     partition_of,
@@ -150,16 +151,16 @@ def test_stamps_are_read_by_the_page() -> None:
     ]
     for vector in wholes:
         batch = read_part(value(vector))
-        assert digest_of(batch) == batch["digest"]
+        assert is_intact(batch)
         assert {name: vector["headers"][name] for name in ("kind", "version", "part")} == {
             "kind": "stamps",
-            "version": "4",
+            "version": "5" if "checksum" in batch else "4",
             "part": "0",
         }
     assert [vector["headers"]["part"] for vector in parts] == ["0", "1", "2", "3"]
     joined = join_parts([read_part(value(vector)) for vector in parts])
     assert plain(joined) == wholes[-1]["content"]
-    assert digest_of(joined) == joined["digest"]
+    assert is_intact(joined)
 
 
 def test_digests_of_the_examples_make_a_chain_by_the_page() -> None:
@@ -225,16 +226,13 @@ def test_parked_events_and_their_notes_are_read_by_the_page() -> None:
 
 def test_state_is_read_by_the_page() -> None:
     found = {vector["name"]: read_state(value(vector)) for vector in vectors("state")}
-    hot, cold = found["hot, shard 1"], found["cold, shard 1"]
+    hot, cold = found["hot"], found["cold"]
     assert (hot["magic"], cold["magic"], hot["version"], cold["version"]) == ("TOhs", "TOcs", 3, 3)
-    (last,) = [
-        vector["content"]
-        for vector in vectors("stamps")
-        if (vector["content"]["domain"], vector["content"]["batch"], vector["content"]["partition"]) == ("shop", 3, 1)
-    ]
+    batches = [vector["content"] for vector in vectors("stamps")]
+    first, last = [one for one in batches if (one["domain"], one["batch"]) == ("shop", 3)]
     assert {name: hot["header"][name] for name in ("batch", "g", "control_g", "digests")} == {
         **{name: last[name] for name in ("batch", "g", "control_g")},
-        "digests": [[1, last["digest"]]],
+        "digests": [[0, first["digest"]], [1, last["digest"]]],
     }
     clocks = dict(zip(cold["header"]["topics"], hot["arrays"]["clocks"], strict=True))
     assert clocks == {"orders": 4, "payments": 3, "trucks": 3}
@@ -257,15 +255,14 @@ def test_state_is_read_by_the_page() -> None:
 
 
 def test_snapshots_are_read_by_the_page() -> None:
-    states = {(vector["shard"], vector["part"]): read_state(value(vector)) for vector in vectors("state")}
-    *parts, mark, busy = vectors("snapshots")
-    for shard, vector in enumerate(parts):
-        head = vector["headers"]
-        hot, cold = map(read_state, read_snapshot([value(vector)], head["digest"]))
-        assert hot == states[shard, "hot"]
-        assert cold == states[shard, "cold"] | {"arrays": {"counts": []}}
-        assert (head["kind"], int(head["shard"]), int(head["parts"])) == ("part", shard, 1)
-        assert int(head["batch"]) == hot["header"]["batch"] == mark["content"]["batch"]
+    state = {vector["part"]: read_state(value(vector)) for vector in vectors("state")}
+    part, mark, busy = vectors("snapshots")
+    head = part["headers"]
+    hot, cold = map(read_state, read_snapshot([value(part)], head["digest"]))
+    assert hot == state["hot"]
+    assert cold == state["cold"] | {"arrays": {"counts": []}}
+    assert (head["kind"], int(head["shard"]), int(head["parts"])) == ("part", 0, 1)
+    assert int(head["batch"]) == hot["header"]["batch"] == mark["content"]["batch"]
     assert json.loads(value(mark)) == mark["content"]
     assert mark["content"]["keys"] == [key_print("k" * 32, "shop")]
     reached = {(topic, part): offset for topic, _, rows in mark["content"]["ends"] for part, offset in rows}
@@ -310,19 +307,17 @@ def test_receipts_go_through_the_program() -> None:
 
 
 def test_snapshots_go_through_the_program() -> None:
-    *parts, mark, busy = vectors("snapshots")
+    part, mark, busy = vectors("snapshots")
     for vector in (mark, busy):
         found = decode_mark(value(vector), headers(vector), "shop")
         assert found is not None
         assert encode_mark(found).value == value(vector)
         assert dict(encode_mark(found).headers) == headers(vector)
         assembler = SnapshotAssembler(mark=found)
-        for part in parts:
-            assembler.add(value(part), headers(part))
-        for part, state in zip(parts, assembler.snapshot().states, strict=True):
-            (wire,) = encode_parts(state)
-            assert unframed(wire.value).hex() == part["unpacked"]
-            assert dict(wire.headers) == headers(part)
+        assembler.add(value(part), headers(part))
+        (wire,) = encode_parts(assembler.snapshot().state)
+        assert unframed(wire.value).hex() == part["unpacked"]
+        assert dict(wire.headers) == headers(part)
 
 
 def _request(data: bytes) -> bytes:
@@ -370,11 +365,11 @@ def read_whole(batch: StampedBatch, max_part_bytes: int = 600_000) -> Any:
 def test_whatever_stamps_the_engine_makes_are_read_by_the_page(items: list[Item], m: int, limit: int) -> None:
     middle = len(items) // 2
     rows = rows_of(items)
-    _, effects = run([part for part in (rows[:middle], rows[middle:]) if part], configs(partitions=2, m=m))
+    _, effects = run([part for part in (rows[:middle], rows[middle:]) if part], engine_config(partitions=2, m=m))
     for batch in [one for done in effects for one in done.stamps]:
         found = read_whole(batch, limit)
         assert plain(found) == plain(stamps_content(batch))
-        assert digest_of(found) == batch.digest
+        assert is_intact(found)
 
 
 @st.composite
@@ -395,7 +390,7 @@ def wild_stamps(draw: st.DrawFn) -> StampedBatch:
             n += 1
     used = {row["topic"] for row in rows} | {entry[0] for row in rows for entry in row["entries"]}
     scalars = ("incarnation", "batch", "time_ms", "cut", "g", "control_g")
-    return stamps_of(
+    sealed = stamps_of(
         {
             **{name: draw(count) for name in scalars},
             "domain": draw(names),
@@ -409,13 +404,14 @@ def wild_stamps(draw: st.DrawFn) -> StampedBatch:
             "rows": rows,
         }
     ).sealed()
+    return replace(sealed, digest="d" * 32).with_checksum() if draw(st.booleans()) else sealed
 
 
 @given(batch=wild_stamps(), limit=st.sampled_from([1, 600_000]))
 def test_whatever_numbers_stamps_have_they_are_read_by_the_page(batch: StampedBatch, limit: int) -> None:
     found = read_whole(batch, limit)
     assert plain(found) == plain(stamps_content(batch))
-    assert digest_of(found) == batch.digest
+    assert is_intact(found)
 
 
 @settings(max_examples=60)

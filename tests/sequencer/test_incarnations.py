@@ -5,7 +5,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
 
 import pytest
-from builders.engine_input import DOMAIN, configs
+from builders.engine_input import DOMAIN, engine_config
 from builders.sources import src
 from hypothesis import given, settings, strategies as st
 from models.reference import Logged, reference_order
@@ -126,36 +126,33 @@ def stamped(effects: Sequence[Effects]) -> Iterator[tuple[int, str, int, Source,
 
 @pytest.mark.slow
 @settings(max_examples=150, deadline=None)
-@given(rng=st.randoms(use_true_random=False), shards=st.integers(1, 3))
-def test_engine_matches_the_reference(rng: random.Random, shards: int) -> None:
+@given(rng=st.randoms(use_true_random=False))
+def test_engine_matches_the_reference(rng: random.Random) -> None:
     log, twin = Log(rng), Twin()
-    states = [initial_state(config) for config in configs(shards=shards, partitions=3)]
+    state = initial_state(engine_config(partitions=3))
     known: dict[Source, int] = {}
     for _ in range(rng.randint(1, 5)):
         rows, requests = log.batch()
         order = rng.sample("ab", rng.randint(0, 2))
         stamps, answers, late = twin.batch(rows, requests, order)
         batch = Batch.of(20, rows, topic_order=tuple(order))
-        results = [step(state, batch, {}) for state in states]
-        states = [reloaded(state) for state, _ in results]
-        effects = [done for _, done in results]
-        assert sorted(stamped(effects)) == stamps
-        assert [replace(answer, batch=0) for done in effects for answer in done.answers] == answers
-        frontiers = {(batch.sources, batch.ends, batch.g) for done in effects for batch in done.stamps}
+        after, done = step(state, batch, {})
+        state = reloaded(after)
+        assert sorted(stamped([done])) == stamps
+        assert [replace(answer, batch=0) for answer in done.answers] == answers
+        frontiers = {(batch.sources, batch.ends, batch.g) for batch in done.stamps}
         if len(rows) == late:  # late events alone do not make a batch
             assert not frontiers
             continue
         assert len(frontiers) == 1
-        told = effects[0].stamps[0].next_offsets
+        told = done.stamps[0].next_offsets
         assert all(end > known.get(source, 0) for source, end in told.items()), "a listed partition did not advance"
         known |= told
         assert known == twin.ends
-        for done in effects:
-            assert (done.late, done.events) == (late, len(stamps))
-        assert {topic for state in states for topic in retired_of(state)} == twin.retired
-        for state in states:
-            assert len(state.hot.next_offsets) == len(state.cold.sources)
-            assert not {rank for rank, _ in state.cold.sources} & state.cold.retired.keys()
+        assert (done.late, done.events) == (late, len(stamps))
+        assert retired_of(state) == twin.retired
+        assert len(state.hot.next_offsets) == len(state.cold.sources)
+        assert not {rank for rank, _ in state.cold.sources} & state.cold.retired.keys()
 
 
 def reloaded(state: State) -> State:
@@ -179,7 +176,7 @@ def control(offset: int, value: bytes, time_ms: int = 1) -> Row:
 
 
 def run(*batches: Sequence[Row], topic_by: str = "topic") -> tuple[State, list[Effects]]:
-    state, effects = initial_state(replace(configs(partitions=1)[0], topic_by=topic_by)), []
+    state, effects = initial_state(replace(engine_config(partitions=1), topic_by=topic_by)), []
     for rows in batches:
         state, done = step(state, Batch.of(20, rows), {})
         effects.append(done)
@@ -207,7 +204,7 @@ def test_incarnations_of_one_batch_are_ranked_by_their_ids_whatever_the_order_of
 
 def test_the_order_of_topics_goes_by_name_and_within_a_name_by_rank() -> None:
     rows = [row(NEW, 0), row(OLD, 0), row(KafkaTopic("0", "x"), 0)]
-    _, done = step(initial_state(configs(partitions=1)[0]), Batch.of(20, rows, topic_order=("a",)), {})
+    _, done = step(initial_state(engine_config(partitions=1)), Batch.of(20, rows, topic_order=("a",)), {})
     assert [source.topic_id for _, _, _, source, _ in sorted(stamped([done]))] == ["1", "2", "x"]
 
 
@@ -221,7 +218,7 @@ def test_a_grant_leaves_retired_topics_out() -> None:
 
 
 def test_lost_range_starts_at_the_recorded_offset() -> None:
-    state = initial_state(configs(partitions=1)[0])
+    state = initial_state(engine_config(partitions=1))
     starts = {src("a", 0, "1"): 3, src("a", 1, "1"): 4, src("b", 0, "1"): 9}
     value = encode_request(retire(OLD, p0=5, p1=4, p2=2))
     _, done = step(state, Batch.of(20, [control(0, value)]), starts)

@@ -5,7 +5,7 @@ from typing import Any
 
 import numpy as np
 import pytest
-from builders.engine_input import configs, rows_of, run
+from builders.engine_input import engine_config, rows_of, run
 from models.reference import Change, Event, Item
 
 from totalorder.sequencer import groups
@@ -29,8 +29,8 @@ def test_invariants_are_not_checked_when_disabled() -> None:
 
 def states() -> tuple[State, State]:
     rows = rows_of(ITEMS)
-    config = configs(partitions=1)
-    return run([rows[:4]], config)[0][0], run([rows[:4], rows[4:]], config)[0][0]
+    config = engine_config(partitions=1)
+    return run([rows[:4]], config)[0], run([rows[:4], rows[4:]], config)[0]
 
 
 BREAKS: dict[str, dict[str, Any]] = {
@@ -56,4 +56,4 @@ def test_wrong_group_counts_are_detected(monkeypatch: pytest.MonkeyPatch) -> Non
     monkeypatch.setattr(groups, "_lower", lambda *_: [])
     changes = [*ITEMS, Change("s", frozenset("a"))]
     with checking(1), pytest.raises(AssertionError, match="group counts do not match the subscriptions"):
-        run([rows_of(changes)], configs(partitions=1))
+        run([rows_of(changes)], engine_config(partitions=1))

@@ -161,7 +161,7 @@ def test_nothing_is_left_to_compile_after_warming() -> None:
     """A real batch needs only the signatures that `warm` compiled, and a second process loads them from the cache."""
     code = """
 from dataclasses import replace
-from builders.engine_input import configs, rows_of
+from builders.engine_input import engine_config, rows_of
 from models.reference import Change, Event
 from totalorder.sequencer.kernel import gather_into, stamp_while_room, warm
 from totalorder.sequencer.batch import Batch
@@ -170,7 +170,7 @@ from totalorder.sequencer.state import decode_hot, encode_hot
 
 warm()
 warmed = [len(stamp_while_room.signatures), len(gather_into.signatures)]
-state = initial_state(configs()[0])
+state = initial_state(engine_config())
 items = [Event("a"), Change("s", frozenset({"a", "b"})), Event("b"), Event("a"), Event("b")]
 rows = rows_of(items)
 for at in range(len(rows)):

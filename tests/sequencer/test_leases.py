@@ -4,7 +4,7 @@ from collections.abc import Sequence
 
 import numpy as np
 import pytest
-from builders.engine_input import DOMAIN, configs, run
+from builders.engine_input import DOMAIN, engine_config, run
 from hypothesis import given, strategies as st
 from models.reference import ReferenceLeases
 
@@ -41,7 +41,7 @@ batches = st.lists(
 
 
 class Job:
-    """One shard that restarts after every batch, and writes its cold state only when the effects require it."""
+    """A job that restarts after every batch, and writes its cold state only when the effects require it."""
 
     def __init__(self, config: EngineConfig) -> None:
         state = initial_state(config)
@@ -108,7 +108,7 @@ def told(answer: Answer) -> tuple[str, str, int]:
 def test_lease_expiry_matches_the_reference_across_restarts(
     history: list[tuple[int, list[Action]]], always_hot: int, begun_ms: int
 ) -> None:
-    twin, job, time_ms = ReferenceLeases(), Job(configs()[0]), begun_ms
+    twin, job, time_ms = ReferenceLeases(), Job(engine_config()), begun_ms
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(working_copy, "RENEWALS_ALWAYS_HOT", always_hot)
         for later_ms, listed in history:
@@ -122,20 +122,6 @@ def test_lease_expiry_matches_the_reference_across_restarts(
             assert [told(answer) for answer in job.run(time_ms, values).answers] == answers
 
 
-@pytest.mark.slow
-@given(history=batches, shards=st.integers(2, 3))
-def test_every_shard_knows_the_same_leases(history: list[tuple[int, list[Action]]], shards: int) -> None:
-    twin, jobs, time_ms = ReferenceLeases(), [Job(config) for config in configs(shards=shards)], 0
-    for later_ms, listed in history:
-        time_ms += later_ms
-        twin.begin(time_ms)
-        values = [expected(twin, time_ms, action)[0] for action in listed]
-        assert len({job.run(time_ms, values).cold_changed for job in jobs}) == 1
-        states = [job.state() for job in jobs]
-        assert all(state.cold.subscriptions == states[0].cold.subscriptions for state in states)
-        assert all(np.array_equal(state.expiries(), states[0].expiries()) for state in states)
-
-
 def subscribe(id_: str, lease_s: int = 10) -> bytes:
     return encode_request(Subscribe(id=id_, generation=1, nonce="n", topics=("T",), lease_s=lease_s, stamps_ends={}))
 
@@ -145,7 +131,7 @@ def renew(id_: str) -> bytes:
 
 
 def test_renewals_alone_leave_the_cold_state_unwritten_and_end_in_their_batch() -> None:
-    job = Job(configs()[0])
+    job = Job(engine_config())
     assert job.run(0, [subscribe("r"), subscribe("s")]).cold_changed
     quiet = len(job.hot)
     for time_ms in (5_000, 9_000):
@@ -159,7 +145,7 @@ def test_renewals_alone_leave_the_cold_state_unwritten_and_end_in_their_batch() 
 
 
 def test_renewed_expiries_go_along_with_a_cold_state_that_is_written_anyway() -> None:
-    job = Job(configs()[0])
+    job = Job(engine_config())
     job.run(0, [subscribe("r"), subscribe("s")])
     job.run(5_000, [renew("r")])
     assert len(job.state().hot.renewed.number) == 1
@@ -171,14 +157,14 @@ def test_renewed_expiries_go_along_with_a_cold_state_that_is_written_anyway() ->
 
 
 def test_the_cold_state_is_written_once_half_of_the_leases_are_renewed() -> None:
-    job, ids = Job(configs()[0]), [f"s{number}" for number in range(200)]
+    job, ids = Job(engine_config()), [f"s{number}" for number in range(200)]
     job.run(0, [*map(subscribe, ids)])
     changed = [job.run(1_000 + at, [*map(renew, ids[at : at + 10])]).cold_changed for at in range(0, 200, 10)]
     assert changed == [False] * 10 + [True] + [False] * 9
 
 
 def test_a_renewal_without_a_lease_is_answered_and_changes_nothing() -> None:
-    job = Job(configs()[0])
+    job = Job(engine_config())
     job.run(0, [subscribe("r", lease_s=0)])
     before = job.state()
     effects = job.run(5_000, [renew("r")])
@@ -195,5 +181,5 @@ def test_only_the_process_that_holds_the_lease_renews_it() -> None:
         Renew(id="r", generation=1, nonce="n"),
     ]
     rows = [Row(f"{DOMAIN}.control", 0, at, at, control=encode_request(one)) for at, one in enumerate(asked)]
-    _, (effects,) = run([rows], configs())
+    _, (effects,) = run([rows], engine_config())
     assert [type(answer) for answer in effects.answers] == [Grant, Rejection, Renewed]

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 import pytest
-from builders.engine_input import configs
+from builders.engine_input import engine_config
 
 from totalorder.errors import LimitExceeded, StateError
 from totalorder.sequencer import registry, working_copy
@@ -30,7 +30,7 @@ from totalorder.sequencer.wire.limits import (
 )
 from totalorder.streaming.checkpoint.offset_log import MAX_PLACES
 
-(CONFIG,) = configs(shards=1)
+CONFIG = engine_config()
 
 
 def asked(offset: int, id_: str, topics: Sequence[str], generation: int = 1) -> Row:

@@ -6,7 +6,7 @@ from dataclasses import dataclass, replace
 
 import numpy as np
 import pytest
-from builders.engine_input import DOMAIN, configs
+from builders.engine_input import DOMAIN, engine_config
 from builders.sources import src
 from models.order_check import BatchRecords, misplaced, order_of, ranked, slices_at
 from models.reference import Logged, reference_order
@@ -49,7 +49,7 @@ class Story:
         self.rng = random.Random(seed)
         self.ends = dict.fromkeys(SOURCES, 0)
         self.order = tuple(self.rng.sample(["a", "b", "Z"], self.rng.randint(0, 3)))
-        self.state = initial_state(configs(partitions=2)[0])
+        self.state = initial_state(engine_config(partitions=2))
 
     def batch(self, number: int) -> Published:
         if self.rng.random() < 0.5:

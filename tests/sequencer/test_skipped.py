@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from typing import Any
 
 import pytest
-from builders.engine_input import BATCH_MS, DOMAIN, configs, run
+from builders.engine_input import BATCH_MS, DOMAIN, engine_config, run
 from builders.sources import src
 from hypothesis import given, settings, strategies as st
 
@@ -42,7 +42,7 @@ def skip(begin: int, end: int, *, partition: int = 0, topic: str = "k", topic_id
 
 
 def answers(batches: Sequence[Sequence[Row]]) -> list[Answer]:
-    _, effects = run(batches, configs(partitions=1))
+    _, effects = run(batches, engine_config(partitions=1))
     return [answer for each in effects for answer in each.answers]
 
 
@@ -50,14 +50,14 @@ def test_skip_is_ordered_at_its_request_and_the_partition_continues_after_it() -
     first = [event(0, 1), event(1, 2)]
     second = [asked(0, skip(2, 9), 3)]
     third = [event(9, 4)]
-    states, effects = run([first, second, third], configs(partitions=1))
+    state, effects = run([first, second, third], engine_config(partitions=1))
     (told,) = effects[1].answers
     assert isinstance(told, Skipped)
     assert (told.g, told.offset, told.topic, told.topic_id, told.lost) == (3, 0, "k", "id-k", {0: (2, 9)})
     assert [each.stamps[0].g for each in effects] == [2, 3, 4]
     assert [each.stamps[0].control_g for each in effects] == [0, 3, 3]
     assert [dict(each.stamps[0].next_offsets) for each in effects] == [{src("k"): 2}, {src("k"): 9}, {src("k"): 10}]
-    assert states[0].hot.next_offsets.tolist() == [10]
+    assert state.hot.next_offsets.tolist() == [10]
 
 
 def test_grant_after_a_skip_starts_after_the_skipped_range() -> None:
@@ -79,7 +79,7 @@ def test_stamped_offsets_are_not_reported_as_lost() -> None:
 
 
 def test_skipped_range_starts_at_the_recorded_offset() -> None:
-    state = initial_state(configs(partitions=1)[0])
+    state = initial_state(engine_config(partitions=1))
     _, done = step(state, Batch.of(BATCH_MS, [asked(0, skip(0, 9), 1)]), {src("k"): 5})
     (told,) = done.answers
     assert isinstance(told, Skipped)
@@ -88,7 +88,7 @@ def test_skipped_range_starts_at_the_recorded_offset() -> None:
 
 def test_event_within_a_skipped_range_stops_the_job() -> None:
     with pytest.raises(StateError, match=r"already processed: offset 3 of k\[0\], but the next expected offset is 9"):
-        run([[asked(0, skip(0, 9), 1)], [event(3, 2)]], configs())
+        run([[asked(0, skip(0, 9), 1)], [event(3, 2)]], engine_config())
 
 
 def test_skip_for_a_retired_topic_is_rejected() -> None:
@@ -113,7 +113,7 @@ def test_skip_for_the_control_topic_or_beyond_the_topic_limit_is_rejected(monkey
 
 def test_skip_without_the_control_key_is_rejected() -> None:
     signatures = Signatures(keys=(KEY,), domain=DOMAIN)
-    state = initial_state(configs(partitions=1)[0])
+    state = initial_state(engine_config(partitions=1))
     state, done = step(state, Batch.of(BATCH_MS, [asked(0, skip(0, 9), 1)]), {}, signatures=signatures)
     (refused,) = done.answers
     assert isinstance(refused, Rejection)
@@ -130,7 +130,7 @@ def test_unsigned_retire_does_not_affect_a_new_topic_in_the_same_batch() -> None
     signatures = Signatures(keys=(KEY,), domain=DOMAIN)
     forged = encode_request(Retire(id="job", nonce="n", topic="k", topic_id="id-k", seen={0: 0}))
     batch = Batch.of(BATCH_MS, [asked(0, forged, 1), event(0, 2)])
-    _, done = step(initial_state(configs(partitions=1)[0]), batch, {}, signatures=signatures)
+    _, done = step(initial_state(engine_config(partitions=1)), batch, {}, signatures=signatures)
     (refused,) = done.answers
     assert isinstance(refused, Rejection)
     assert done.stamps[0].rows.g.tolist() == [2]
@@ -141,17 +141,15 @@ def test_event_after_a_retire_request_allocates_no_topic_number(word: bytes) -> 
     """This holds for any spelling of the request, because recovery cannot reproduce an id that no stamp shows."""
     value = encode_request(Retire(id="job", nonce="n", topic="k", topic_id="id-k", seen={0: 0}))
     batch = Batch.of(BATCH_MS, [asked(0, value.replace(b"retire", word), 1), event(0, 2)])
-    state, done = step(initial_state(configs(partitions=1)[0]), batch, {})
+    state, done = step(initial_state(engine_config(partitions=1)), batch, {})
     assert isinstance(done.answers[0], Retired)
     assert state.cold.topics == ()
 
 
 @settings(max_examples=60, deadline=None)
 @given(st.lists(st.tuples(st.sampled_from("ab"), st.booleans(), st.integers(1, 3)), max_size=20), st.data())
-def test_skips_do_not_depend_on_batch_boundaries_or_shards(
-    items: list[tuple[str, bool, int]], data: st.DataObject
-) -> None:
-    """Losses, their positions and the end offsets do not depend on batch boundaries or the number of shards."""
+def test_skips_do_not_depend_on_batch_boundaries(items: list[tuple[str, bool, int]], data: st.DataObject) -> None:
+    """Losses, their positions and the end offsets do not depend on batch boundaries."""
     reached: dict[str, int] = {}
     rows: list[Row] = []
     for at, (topic, is_loss, count) in enumerate(items):
@@ -161,16 +159,15 @@ def test_skips_do_not_depend_on_batch_boundaries_or_shards(
         controls = sum(row.control is not None for row in rows)
         rows.append(asked(controls, value, at) if is_loss else event(begin, at, topic=topic))
     cut = data.draw(st.integers(0, len(rows)))
-    whole = run([rows], configs())
-    for shards in (1, 3):
-        states, effects = run([rows[:cut], rows[cut:]], configs(shards=shards))
-        told = [answer for each in effects for answer in each.answers]
-        assert [(a.g, a.lost) for a in told if isinstance(a, Skipped)] == [
-            (a.g, a.lost) for each in whole[1] for a in each.answers if isinstance(a, Skipped)
-        ]
-        ends = dict(zip(states[0].cold.sources, states[0].hot.next_offsets.tolist(), strict=True))
-        names = {states[0].cold.kafka_topics[rank].name: end for (rank, _), end in ends.items()}
-        assert names == reached
+    whole = run([rows], engine_config())
+    state, effects = run([rows[:cut], rows[cut:]], engine_config())
+    told = [answer for each in effects for answer in each.answers]
+    assert [(a.g, a.lost) for a in told if isinstance(a, Skipped)] == [
+        (a.g, a.lost) for each in whole[1] for a in each.answers if isinstance(a, Skipped)
+    ]
+    ends = dict(zip(state.cold.sources, state.hot.next_offsets.tolist(), strict=True))
+    names = {state.cold.kafka_topics[rank].name: end for (rank, _), end in ends.items()}
+    assert names == reached
 
 
 def test_skip_request_with_json_escapes_is_recognized() -> None:

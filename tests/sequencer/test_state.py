@@ -4,7 +4,7 @@ import random
 from dataclasses import replace
 
 import pytest
-from builders.engine_input import configs, rows_of, run
+from builders.engine_input import engine_config, rows_of, run
 from hypothesis import given, strategies as st
 from models.reference import Event, Item, change, events
 
@@ -34,7 +34,7 @@ def through_bytes(state: State) -> State:
 def test_decoded_state_behaves_like_the_original(items: list[Item], m: int, rng: random.Random) -> None:
     rows = rows_of(items)
     at = rng.randint(0, len(rows))
-    (state,), _ = run([rows[:at]], configs(m=m))
+    state, _ = run([rows[:at]], engine_config(m=m))
     rest = Batch.of(10**6, rows[at:])
     kept, done = step(state, rest, {})
     read, again = step(through_bytes(state), rest, {})
@@ -45,7 +45,7 @@ def test_decoded_state_behaves_like_the_original(items: list[Item], m: int, rng:
 
 
 def test_a_step_leaves_the_state_before_it_alone() -> None:
-    (state,), _ = run([rows_of([change("r", "TX"), *events("TX")])], configs())
+    state, _ = run([rows_of([change("r", "TX"), *events("TX")])], engine_config())
     before = encode_hot(state.hot), encode_cold(state.cold)
     step(state, Batch.of(10**6, rows_of([change("s", "TZ"), *events("TXZ" * 3)])[3:]), {})
     assert (encode_hot(state.hot), encode_cold(state.cold)) == before
@@ -53,13 +53,13 @@ def test_a_step_leaves_the_state_before_it_alone() -> None:
 
 def test_batch_with_only_known_topics_leaves_the_cold_state_unchanged() -> None:
     rows = rows_of(events("TTTTTT"))
-    _, effects = run([rows[:3], rows[3:]], configs())
+    _, effects = run([rows[:3], rows[3:]], engine_config())
     assert [effect.cold_changed for effect in effects] == [True, False]
 
 
 @given(at=st.integers(0, 10_000), bit=st.integers(0, 7))
 def test_damage_is_named(at: int, bit: int) -> None:
-    (state,), _ = run([rows_of([change("r", "TX"), *events("TX")])], configs())
+    state, _ = run([rows_of([change("r", "TX"), *events("TX")])], engine_config())
     for data, read in ((encode_hot(state.hot), decode_hot), (encode_cold(state.cold), decode_cold)):
         broken = bytearray(data)
         broken[at % len(data)] ^= 1 << bit
@@ -70,7 +70,7 @@ def test_damage_is_named(at: int, bit: int) -> None:
 
 
 def test_another_version_is_named() -> None:
-    data = bytearray(encode_hot(initial_state(configs()[0]).hot))
+    data = bytearray(encode_hot(initial_state(engine_config()).hot))
     data[4] = 9
     with pytest.raises(StateError, match="has version 9, but this release reads version 3"):
         decode_hot(bytes(data))
@@ -81,7 +81,7 @@ def test_another_version_is_named() -> None:
     [("domain", "e"), ("stamps_partitions", 5), ("min_subscriptions", 2), ("identity", "x"), ("topic_by", "topic")],
 )
 def test_another_fixed_setting_is_refused_by_name(name: str, other: object) -> None:
-    config = configs()[0]
+    config = engine_config()
     with pytest.raises(StateError, match=f"created with {name} = "):
         initial_state(config).require(replace(config, **{name: other}))  # type: ignore[arg-type]
     initial_state(config).require(config)
@@ -91,8 +91,6 @@ def test_another_fixed_setting_is_refused_by_name(name: str, other: object) -> N
     "odd",
     [
         {"stamps_partitions": 0},
-        {"shards": 5},
-        {"shard": 1},
         {"min_subscriptions": 3},
         {"keyframe_every": 0},
     ],

@@ -9,6 +9,7 @@ import re
 import struct
 import zlib
 from collections.abc import Callable, Mapping
+from itertools import batched
 from typing import Any
 
 import pyarrow as pa
@@ -32,9 +33,17 @@ from models.formats_reader import unframed
 from totalorder.errors import Error, StateError, WireError
 from totalorder.sequencer.batch import Batch, Row
 from totalorder.sequencer.engine import step
-from totalorder.sequencer.shards import with_counts
+from totalorder.sequencer.old_shards import merge
 from totalorder.sequencer.snapshot import SnapshotAssembler, decode_mark, encode_mark
-from totalorder.sequencer.state import State, decode_cold, decode_hot, encode_cold, encode_hot
+from totalorder.sequencer.state import (
+    State,
+    decode_cold,
+    decode_hot,
+    decode_shard,
+    encode_cold,
+    encode_hot,
+    with_counts,
+)
 from totalorder.sequencer.wire.control import (
     BadRequest,
     answer_key,
@@ -94,13 +103,22 @@ def _cuts(vectors: list[Vector]) -> list[Any]:
 
 def _state(vectors: list[Vector]) -> list[Any]:
     """Decodes a state. `test_engine_continues_from_a_stored_state` checks its content."""
+    if "shard" in vectors[0]:
+        stored_state(vectors)
+        return [None] * len(vectors)
     return [(decode_hot if vector["part"] == "hot" else decode_cold)(value(vector)) and None for vector in vectors]
+
+
+def stored_state(vectors: list[Vector]) -> State:
+    """Returns the state whose hot and cold parts alternate in the examples, with a pair for each shard."""
+    return merge([decode_shard(value(hot), value(cold)) for hot, cold in batched(vectors, 2, strict=True)])
 
 
 def _snapshots(vectors: list[Vector]) -> list[Any]:
     """Decodes the marks. `test_stored_snapshot_gives_the_stored_state` checks the states."""
     marks = [decode_mark(value(vector), headers(vector), DOMAIN) for vector in vectors]
-    return [mark and json.loads(encode_mark(mark).value) for mark in marks]
+    shards = {"shards": sum(mark is None for mark in marks)}  # Each example has one part. New marks have one shard.
+    return [mark and json.loads(encode_mark(mark).value) | shards for mark in marks]
 
 
 def _slices(vectors: list[Vector]) -> list[Any]:
@@ -190,26 +208,21 @@ def test_record_keys_and_partitions_match_earlier_releases(folder: str) -> None:
 def test_engine_continues_from_a_stored_state(folder: str) -> None:
     if not is_read(folder, "state", "control", "grants", "stamps"):
         pytest.skip("its state is refused")
-    parts = {(one["shard"], one["part"]): value(one) for one in FILES[folder]["state"]["vectors"]}
     last = FILES[folder]["history"]["vectors"][0]
     rows = [Row(*row)._replace(control=None if row[6] is None else bytes.fromhex(row[6])) for row in last["rows"]]
     batch = Batch.of(last["time_ms"], rows, cut=last["batch"], topic_order=("payments",))
-    answers: list[Any] = []
-    digests: dict[str, str] = {}
-    for shard in sorted({shard for shard, _ in parts}):
-        state = State(hot=decode_hot(parts[shard, "hot"]), cold=decode_cold(parts[shard, "cold"]))
-        after, effects = step(state, batch, {})
-        assert after.hot.batch == last["batch"]
-        answers += [json.loads(encode_answer(answer)) for answer in effects.answers]
-        digests |= {str(one.partition): one.digest for one in effects.stamps}
-    assert contains(answers, last["answers"])
-    assert digests == last["digests"]
+    state = stored_state(FILES[folder]["state"]["vectors"])
+    after, effects = step(state, batch, {}, stamps_version=FILES[folder]["stamps"]["version"])
+    assert after.hot.batch == last["batch"]
+    assert contains([json.loads(encode_answer(answer)) for answer in effects.answers], last["answers"])
+    assert {str(one.partition): one.digest for one in effects.stamps} == last["digests"]
+    assert {str(one.partition): one.checksum for one in effects.stamps if one.checksum} == last.get("checksums", {})
 
 
 @pytest.mark.may_skip("its snapshots are refused")
 @pytest.mark.parametrize("folder", sorted(FILES))
 def test_stored_snapshot_gives_the_stored_state(folder: str) -> None:
-    """The recovered states must equal those that the snapshot was made from."""
+    """The recovered state must equal the one that the snapshot was made from."""
     if not is_read(folder, "snapshots", "state"):
         pytest.skip("its snapshots are refused, or there were none yet")
     vectors = FILES[folder]["snapshots"]["vectors"]
@@ -218,11 +231,9 @@ def test_stored_snapshot_gives_the_stored_state(folder: str) -> None:
     assembler = SnapshotAssembler(mark=mark)
     for vector in vectors:
         assembler.add(value(vector), headers(vector))
-    found = assembler.snapshot().states
-    parts = {(one["shard"], one["part"]): value(one) for one in FILES[folder]["state"]["vectors"]}
-    for shard, state in enumerate(map(with_counts, found)):
-        assert encode_hot(state.hot) == parts[shard, "hot"]
-        assert encode_cold(state.cold) == parts[shard, "cold"]
+    found, stored = with_counts(assembler.snapshot().state), stored_state(FILES[folder]["state"]["vectors"])
+    assert encode_hot(found.hot) == encode_hot(stored.hot)
+    assert encode_cold(found.cold) == encode_cold(stored.cold)
 
 
 @pytest.mark.may_skip("its positions or stamps are refused")
@@ -296,7 +307,7 @@ def test_unsupported_version_error_names_both_versions(name: str, more: int | No
         if version is not None:
             found, read = min(version, 255) if name == "slices" else version, VERSIONS[name]
             assert re.search(
-                rf"version (b')?{found}\b.* reads (versions? )?(1 and |1 to )?{read}\b", str(refused.value)
+                rf"version (b')?{found}\b.* reads (versions? )?(\d and |1 to )?{read}\b", str(refused.value)
             )
 
 

@@ -84,13 +84,13 @@ VERSIONS = {
     "state": state.VERSION,
     "snapshots": snapshot.VERSION,
     "domain": record.VERSION,
-    "ends": offset.VERSION,
+    "ends": offset.SEVERAL,
 }
-READ_TOO = {"receipts": {2, 4}, "cuts": {1}, "ends": {1, 2}}
+READ_TOO = {"stamps": {4}, "receipts": {2, 4}, "cuts": {1}, "ends": {1, 2, 3}}
 """Versions that are still read but no longer written."""
 Vector = dict[str, Any]
 
-DOMAIN, PARTITIONS, SHARDS = "shop", 2, 2
+DOMAIN, PARTITIONS = "shop", 2
 IDENTITY = "0123456789abcdef0123456789abcdef"
 ORDERS, PAYMENTS = Source("orders", "b3JkZXJzb3JkZXJzb3JkZQ", 0), Source("payments", "cGF5bWVudHNwYXltZW50cw", 0)
 TRUCKS, TRUCKS_ANEW = Source("trucks", "dHJ1Y2tzdHJ1Y2tzdHJ1Yw", 0), Source("trucks", "VFJVQ0tTVFJVQ0tTVFJVQw", 0)
@@ -179,32 +179,25 @@ BATCHES: tuple[tuple[int, tuple[Row, ...]], ...] = (
 class History:
     """The engine's results for the first batches of the history."""
 
-    states: list[State]
-    effects: list[list[Effects]] = field(default_factory=list)
-    """By batch and shard."""
+    state: State
+    effects: list[Effects] = field(default_factory=list)
 
     @classmethod
     def of(cls, batches: int) -> "History":
-        config = EngineConfig(
-            domain=DOMAIN, identity=IDENTITY, stamps_partitions=PARTITIONS, shards=SHARDS, keyframe_every=4
-        )
-        made = cls([initial_state(replace(config, shard=shard)) for shard in range(SHARDS)])
+        config = EngineConfig(domain=DOMAIN, identity=IDENTITY, stamps_partitions=PARTITIONS, keyframe_every=4)
+        made = cls(initial_state(config))
         for number in range(batches):
-            made.go_on(number)
+            made.state, effects = step(made.state, batch_of(number), STARTS)
+            made.effects.append(effects)
         return made
-
-    def go_on(self, number: int) -> None:
-        done = [step(one, batch_of(number), STARTS) for one in self.states]
-        self.states = [after for after, _ in done]
-        self.effects.append([effects for _, effects in done])
 
     @property
     def answers(self) -> list[Answer]:
-        return [answer for batch in self.effects for answer in batch[0].answers]
+        return [answer for batch in self.effects for answer in batch.answers]
 
     @property
     def stamps(self) -> list[StampedBatch]:
-        return [one for batch in self.effects for shard in batch for one in shard.stamps]
+        return [one for batch in self.effects for one in batch.stamps]
 
 
 def batch_of(number: int) -> Batch:
@@ -256,6 +249,7 @@ def stamps_content(batch: StampedBatch) -> Vector:
     columns = zip(*(getattr(rows, name).tolist() for name in plain), strict=True)
     return {
         **{name: getattr(batch, name) for name in (*fields, "control_g", "domain", "previous_digest", "digest")},
+        **({"checksum": batch.checksum} if batch.checksum else {}),
         "sources": [[*source, end] for source, end in zip(batch.sources, batch.ends, strict=True)],
         "names": {str(topic): name for topic, name in sorted(batch.names.items())},
         "rows": [
@@ -275,6 +269,7 @@ def stamps_of(content: Vector) -> StampedBatch:
 
     return StampedBatch(
         **{name: content[name] for name in stamps_codec._SCALARS},
+        checksum=content.get("checksum", ""),
         sources=tuple(Source(*source[:3]) for source in content["sources"]),
         ends=tuple(source[3] for source in content["sources"]),
         names={int(topic): name for topic, name in content["names"].items()},
@@ -456,7 +451,7 @@ def stamps_vectors() -> list[Vector]:
     found = []
     for batch in [*History.of(len(BATCHES)).stamps, odd_stamps()]:
         (wire,) = encode_stamps(batch)
-        name = f"batch {batch.batch}, partition {batch.partition}" if batch.domain == DOMAIN else "names of any kind"
+        name = f"batch {batch.batch}, partition {batch.partition}" if batch.domain == DOMAIN else "format 4, odd names"
         found.append(packed(name, wire, stamps_content(batch)))
     parts = encode_stamps(odd_stamps(), max_part_bytes=1)
     assert len(parts) == 4
@@ -623,28 +618,22 @@ def receipts_vectors() -> list[Vector]:
 
 
 def state_vectors() -> list[Vector]:
-    """Return each shard's hot and cold state after the second-to-last batch."""
-    found = []
-    for shard, one in enumerate(History.of(len(BATCHES) - 1).states):
-        for part, data in (("hot", encode_hot(one.hot)), ("cold", encode_cold(one.cold))):
-            found.append({"name": f"{part}, shard {shard}", "shard": shard, "part": part, "value": data.hex()})
-    return found
+    """Return the hot and cold state after the second-to-last batch."""
+    one = History.of(len(BATCHES) - 1).state
+    parts = {"hot": encode_hot(one.hot), "cold": encode_cold(one.cold)}
+    return [{"name": part, "part": part, "value": data.hex()} for part, data in parts.items()]
 
 
 def snapshots_vectors() -> list[Vector]:
-    """Return the same states as single-part snapshots, and the mark that follows them."""
-    states = History.of(len(BATCHES) - 1).states
-    found = []
-    for shard, one in enumerate(states):
-        (wire,) = encode_parts(one)
-        told = packed(f"the state of shard {shard}", wire, None)
-        found.append({name: told[name] for name in told if name != "content"})
+    """Return the same state as a single-part snapshot, and the mark that follows it."""
+    one = History.of(len(BATCHES) - 1).state
+    (wire,) = encode_parts(one)
+    found = [{name: item for name, item in packed("the state", wire, None).items() if name != "content"}]
     mark = SnapshotMark(
         domain=DOMAIN,
         incarnation=1,
-        batch=states[0].hot.batch,
-        shards=SHARDS,
-        cut=states[0].hot.batch,
+        batch=one.hot.batch,
+        cut=one.hot.batch,
         ends={Source(f"{DOMAIN}.control", "Y29udHJvbGNvbnRyb2xjbw", 0): 8, ORDERS: 5, PAYMENTS: 10},
         starts=STARTS,
         topic_order=("payments",),
@@ -667,7 +656,6 @@ def domain_vectors() -> list[Vector]:
         fixed={
             "domain": DOMAIN,
             "stamps_partitions": PARTITIONS,
-            "shards": SHARDS,
             "min_subscriptions": 1,
             "topic_by": "topic",
             "keyframe_every": 4,
@@ -698,6 +686,8 @@ def ends_vectors() -> list[Vector]:
     found["version 2"] = replace(
         found["three slices"], order=-1, topic_order=("payments",), times=(1_000, 1_005, 1_011)
     )
+    following = BatchEnd(cut=3, ends={0: (4,), 1: (5, 0), 2: (9,)}, topic_order=("payments",), times=(1_020,))
+    found["two cuts"] = replace(following, earlier=(found["version 2"],))
     return [vector(name, json.dumps(one.encode()).encode(), one.encode()) for name, one in found.items()]
 
 
@@ -714,13 +704,13 @@ def history_vectors() -> list[Vector]:
         grants[-1],
         generation=3,
         nonce="billing-2",
-        g=after.states[0].hot.g + 1,
+        g=after.state.hot.g + 1,
         offset=9,
         former=(),
         continuous=False,
         clock={"orders": 5, "trucks": 4},
         ids={name: grants[-1].ids[name] for name in grants[-1].topics},
-        batch=after.states[0].hot.batch + 1,
+        batch=after.state.hot.batch + 1,
     )
     first = DeliveryMachine(id=BILLING, nonce="billing-1", domain=DOMAIN)
     second = DeliveryMachine(id=BILLING, nonce="billing-2", domain=DOMAIN, position=AcknowledgedProgress.at(grants[0]))
@@ -731,9 +721,10 @@ def history_vectors() -> list[Vector]:
             "rows": [
                 [*row[:6], None if row.control is None else row.control.hex(), *row[7:]] for row in BATCHES[-1][1]
             ],
-            "answers": [json.loads(encode_answer(answer)) for answer in last[0].answers],
-            "digests": {str(one.partition): one.digest for shard in last for one in shard.stamps},
-            "batch": before.states[0].hot.batch + 1,
+            "answers": [json.loads(encode_answer(answer)) for answer in last.answers],
+            "digests": {str(one.partition): one.digest for one in last.stamps},
+            "checksums": {str(one.partition): one.checksum for one in last.stamps},
+            "batch": before.state.hot.batch + 1,
         },
         {
             "name": "what is delivered",

@@ -23,9 +23,9 @@ def config(tmp_path: Path) -> Path:
 
 def test_file_then_environment_then_flags(config: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TOTALORDER_TRIGGER_MS", "6")
-    monkeypatch.setenv("TOTALORDER_SHARDS", "2")
-    settings = load_settings(config, {"shards": 4, "domain": None})
-    assert (settings.trigger_ms, settings.shards, settings.domain) == (6, 4, "shop")
+    monkeypatch.setenv("TOTALORDER_KEYFRAME_EVERY", "2")
+    settings = load_settings(config, {"keyframe_every": 4, "domain": None})
+    assert (settings.trigger_ms, settings.keyframe_every, settings.domain) == (6, 4, "shop")
     assert settings.kafka == {"security.protocol": "SSL", "retries": "3"}
     assert settings.topic_settings.replication_factor == 3
 
@@ -61,7 +61,7 @@ def test_topics_variable_is_split_at_commas(monkeypatch: pytest.MonkeyPatch) -> 
         ({**GIVEN, "look_ms": 0}, "look_ms"),
         ({**GIVEN, "heartbeat_ms": 9}, "heartbeat_ms"),
         ({**GIVEN, "heartbeat_ms": 60_001}, "heartbeat_ms"),
-        ({**GIVEN, "reading_tasks": 0}, "reading_tasks"),
+        ({**GIVEN, "reading_tasks": 1}, "Setting was removed: reading_tasks"),
         ({"checkpoint_dir": "x"}, "topics (or else topic_pattern) is missing"),
         ({"topics": ("a",)}, "the setting checkpoint_dir is missing. "),
         ({**GIVEN, "topics": ("totalorder.control",)}, "internal topic of the domain"),
@@ -74,7 +74,6 @@ def test_topics_variable_is_split_at_commas(monkeypatch: pytest.MonkeyPatch) -> 
         ({**GIVEN, "trigger_ms": -1}, "trigger_ms"),
         ({**GIVEN, "trigger_ms": "fast"}, 'trigger_ms: must be a whole number of at least 0, or "auto"'),
         ({**GIVEN, "trigger_ms": "3.000"}, "trigger_ms"),
-        ({**GIVEN, "shards": 8}, "stamps_partitions"),
         ({**GIVEN, "starting_offsets": "now"}, "starting_offsets"),
         ({**GIVEN, "domain": "a/b"}, "Invalid domain name: 'a/b'"),
         ({**GIVEN, "topic_settings": {"replicas": 1}}, "replicas"),
@@ -97,8 +96,8 @@ def test_every_fault_at_once() -> None:
 
 def test_all_missing_settings_are_reported_together() -> None:
     with pytest.raises(SettingsError) as caught:
-        make_settings(shards=0)
-    for said in ("checkpoint_dir is missing", "topics (or else topic_pattern) is missing", "shards"):
+        make_settings(keyframe_every=0)
+    for said in ("checkpoint_dir is missing", "topics (or else topic_pattern) is missing", "keyframe_every"):
         assert said in str(caught.value)
 
 
@@ -109,9 +108,16 @@ def test_all_missing_settings_are_reported_together() -> None:
         ({"KAFKA": "[1]"}, {}, "", "TOTALORDER_KAFKA: must be a table of names and values"),
         ({"KAFKA": '{"a": [1]}'}, {}, "", "a in TOTALORDER_KAFKA: must be text"),
         ({"KAFKA": '{"b": "1"}'}, {}, "kafka = {a = [1]}", "kafka.a in FILE: must be text"),
-        ({"SHARDS": "x"}, {}, "", "TOTALORDER_SHARDS: must be a whole number (given: 'x')"),
-        ({"SHARDS": "x"}, {}, "shards = 1", "TOTALORDER_SHARDS: must be a whole number (given: 'x')"),
-        ({"SHARDS": "1"}, {"shards": 0}, "", "--shards: must be at least 1 (given: 0)"),
+        ({"KEYFRAME_EVERY": "x"}, {}, "", "TOTALORDER_KEYFRAME_EVERY: must be a whole number (given: 'x')"),
+        (
+            {"KEYFRAME_EVERY": "x"},
+            {},
+            "keyframe_every = 1",
+            "TOTALORDER_KEYFRAME_EVERY: must be a whole number (given: 'x')",
+        ),
+        ({"KEYFRAME_EVERY": "1"}, {"keyframe_every": 0}, "", "--keyframe-every: must be at least 1 (given: 0)"),
+        ({"SHARDS": "1"}, {}, "", "Setting was removed: TOTALORDER_SHARDS. The job"),
+        ({}, {}, "shards = 4\nreading_tasks = 2", "Setting was removed: shards in FILE and reading_tasks in FILE."),
         ({"TOPIC_POLL_S": "x"}, {}, "", "TOTALORDER_TOPIC_POLL_S: must be a number (given: 'x')"),
         ({"TOPIC_POLL_S": "0"}, {}, "", "TOTALORDER_TOPIC_POLL_S: must be more than 0"),
         ({"TOPIC_POLL_S": "inf"}, {}, "", "TOTALORDER_TOPIC_POLL_S: must be at most 86400"),
@@ -119,7 +125,7 @@ def test_all_missing_settings_are_reported_together() -> None:
         ({"TOPIC_SETTINGS__REPLICAS": "1"}, {}, "", "TOTALORDER_TOPIC_SETTINGS__REPLICAS: there is no such setting"),
         ({}, {"topic_settings": {"replication_factor": 40_000}}, "", "--replication-factor: must be at most 32767"),
         ({}, {"unroutable": "now"}, "", "--unroutable: must be 'skip' or 'fail' (given: 'now')"),
-        ({}, {}, "shards = 2.5", "shards in FILE: must be a whole number (given: 2.5)"),
+        ({}, {}, "keyframe_every = 2.5", "keyframe_every in FILE: must be a whole number (given: 2.5)"),
         ({}, {}, "topic_settings = 1", "topic_settings in FILE: must be a table of names and values (given: 1)"),
         ({}, {"topics": None}, "topics = 1", "topics in FILE: must be a list of names (given: 1)"),
         ({}, {"topic_by": "value"}, "", '--topic-by: must be "topic", "key" or "header:NAME" (given: \'value\')'),
@@ -169,7 +175,7 @@ def test_unknown_keys_of_file_and_environment(tmp_path: Path, monkeypatch: pytes
     ("name", "meant"),
     [
         ("TOTALORDER_DOMIAN", "TOTALORDER_DOMAIN"),
-        ("TOTALORDER_SHARD", "TOTALORDER_SHARDS"),
+        ("TOTALORDER_KEYFRAME_EVER", "TOTALORDER_KEYFRAME_EVERY"),
         ("TOTALORDER_TOPIC", "TOTALORDER_TOPICS"),
         ("totalorder_start_offsets", "TOTALORDER_STARTING_OFFSETS"),
         ("TOTALORDER_KAFAK__SECURITY", "TOTALORDER_KAFKA"),

@@ -73,7 +73,7 @@ COMMANDS = [
     ("", "sites rejoin eu --federation sites.toml", "not sealed|sites join"),
     ("", "sites leave eu --federation sites.toml", "last site|sites join"),
     ("spark", "recover --check {job}", "totalorder: "),
-    ("spark", "reshard --check --shards 2 --stamps-partitions 4 {job}", "totalorder: "),
+    ("spark", "reshard --check --stamps-partitions 4 {job}", "totalorder: "),
     ("ed25519", "control-key billing --new-pair pair", "billing:ed25519"),
     ("filter", "read {topic} --where id>1 {kafka}", "read through"),
     ("spark", "broker --port 0", "Kafka listens on"),

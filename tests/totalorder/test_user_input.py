@@ -161,10 +161,10 @@ def test_an_ambiguous_whole_number_is_refused(tmp_path, monkeypatch, name, text)
 
 
 def test_unambiguous_numbers_are_accepted(tmp_path, monkeypatch):
-    (tmp_path / "job.toml").write_text(f"{SEQUENCER}look_ms = 5.000\nshards = 2.0")
+    (tmp_path / "job.toml").write_text(f"{SEQUENCER}look_ms = 5.000\nkeyframe_every = 2.0")
     monkeypatch.setenv("TOTALORDER_MAX_EVENTS_PER_BATCH", "100_000")
     settings = load_settings(tmp_path / "job.toml")
-    assert (settings.look_ms, settings.shards, settings.max_events_per_batch) == (5, 2, 100_000)
+    assert (settings.look_ms, settings.keyframe_every, settings.max_events_per_batch) == (5, 2, 100_000)
 
 
 @pytest.mark.parametrize(

@@ -26,13 +26,13 @@ COMMAND_GROUPS = {
 
 _MAX_UNGROUPED_FLAGS = 14
 _FLAG_GROUPS = {
-    "Ordering": "topic-by topic-order min-subscriptions shards stamps-partitions keyframe-every",
+    "Ordering": "topic-by topic-order min-subscriptions stamps-partitions keyframe-every",
     "Offset sampling": "sample-interval-ms idle-sample-interval-ms sample-warn-ms sample-timeout-ms heartbeat-ms "
     "topic-poll-s",
     "Subscription": "initial new end standby lease start-timeout receipts",
     "Failures": "on-lost bookmarks on-data-loss on-topic-deleted unroutable broker-timeout-s stall-timeout-s",
     "Sites": "federation site home",
-    "Spark": "master spark trigger-ms max-events-per-batch reading-tasks fast-checkpoint-fs",
+    "Spark": "master spark trigger-ms max-events-per-batch fast-checkpoint-fs",
     "Kafka": "kafka kafka-config client replication-factor topic-config",
     "Security": "control-key-file former-key-file jwks audience issuer clock-skew-s public origin tls-cert tls-key",
     "Logs and metrics": "log-format verbose metrics-port metrics-host",
@@ -40,7 +40,7 @@ _FLAG_GROUPS = {
 """The groups of a long command. A flag that is in no group counts as common, and comes first."""
 _OWN_FLAG_GROUPS = {
     "bench rates": {"Backlog": "events linger-ms"},
-    "reshard": {"New layout": "shards stamps-partitions"},
+    "reshard": {"New layout": "stamps-partitions"},
     "lineage": {"Compaction": "compact auto-compact retention-days delete-before"},
     "read": {"Relays": "relay token-file"},
     "audit": {"Range": "incremental acknowledge from until"},

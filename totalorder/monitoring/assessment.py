@@ -36,7 +36,7 @@ _IDLE_SAVE_S = 60.0
 _MAX_DAMAGED = 10
 _NAMED = 5
 _LARGE_BATCH = 20_000
-"""A smaller batch spends its time on Spark's fixed costs, which shards do not divide."""
+"""A smaller batch spends its time on Spark's fixed costs, which more cores do not divide."""
 
 Kind = Literal[
     "broker_down",
@@ -476,15 +476,15 @@ def _damage_problems(now: Observation) -> Iterator[Problem]:
 
 
 def _lag_remedy(now: Observation, before: Observation | None) -> str:
-    """More shards help if the batches are large, keep finishing, and fill most of the job's time."""
+    """More cores help if the batches are large, keep finishing, and fill most of the job's time."""
     last, earlier = now.frontier, before.frontier if before else None
     if last and earlier and now.cut_events >= _LARGE_BATCH:
         batches, running_ms = last.batch - earlier.batch, now.time_ms - last.time_ms - last.took_ms
         interval_ms = (last.time_ms - earlier.time_ms) / batches if batches else running_ms
         if 2 * last.took_ms >= interval_ms:
-            return "It is busy with large batches. More shards would help, given a core each: see `totalorder reshard`"
+            return "It is busy with large batches. More executor cores would help"
         if batches:
-            return "It is mostly between batches, so more shards would not help. Raise max_events_per_batch"
+            return "It is mostly between batches, so more cores would not help. Raise max_events_per_batch"
     return "Check that it runs, and look for stalls and long batches in its log"
 
 

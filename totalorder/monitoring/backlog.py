@@ -37,14 +37,16 @@ def first_pending(backlog: Backlog, topics: Mapping[str, TopicInfo]) -> dict[Sou
 def stamping_rate(cuts: Sequence[tuple[int, Cut]], since_ms: int | None, now_ms: int) -> float | None:
     """Returns the offsets per second of the batches planned after `since_ms`, or None if they are too few or stalled.
 
-    `cuts` are the newest ones, each with its time. A batch has finished when the next cut is written.
+    `cuts` are the newest ones, each with its time. A trigger has finished when the next one's first cut is written.
     """
     later = [(time_ms, cut) for time_ms, cut in cuts if since_ms is not None and time_ms >= since_ms]
-    if not later or (took_ms := later[-1][0] - later[0][0]) <= 0:
+    firsts = [index for index, (_, cut) in enumerate(later) if not cut.earlier]
+    if not firsts:
         return None
-    if now_ms - later[-1][0] > max(took_ms, _STALLED_MS):
+    (began_ms, _), (ended_ms, _) = later[firsts[0]], later[firsts[-1]]
+    if (took_ms := ended_ms - began_ms) <= 0 or now_ms - ended_ms > max(took_ms, _STALLED_MS):
         return None
-    return 1000 * sum(int(cut.count.sum()) for _, cut in later[:-1]) / took_ms
+    return 1000 * sum(int(cut.count.sum()) for _, cut in later[firsts[0] : firsts[-1]]) / took_ms
 
 
 def plausible(time_ms: int | None, now_ms: int | None) -> int | None:

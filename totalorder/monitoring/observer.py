@@ -8,8 +8,7 @@ Ages come from the times in the domain's own topics wherever possible, because p
 """
 
 import time
-from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any
@@ -38,7 +37,8 @@ from totalorder.monitoring.slice_search import BacklogSearch, SliceSearch
 from totalorder.monitoring.subscription_lag import DomainOffsets, LiveLag, SubscriptionLag
 from totalorder.monitoring.subscriptions import SubscriptionTable
 from totalorder.sequencer.wire.control import claim_in
-from totalorder.sequencer.wire.cuts import KEY_EVERY, Cut, CutsAssembler, is_key_cut
+from totalorder.sequencer.wire.cuts import LAST_CUTS, Cut, CutsAssembler, stamped_offsets, start_of_newest_trigger
+from totalorder.sequencer.wire.limits import MAX_CUTS_PER_TRIGGER
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.slices.records import Layout, decode_record
 from totalorder.sequencer.wire.stamps import KafkaTopic
@@ -168,10 +168,10 @@ class DomainObserver:
             sampled = {source[::2] for source in key.layout.sources}
             facts["unsampled"] = tuple(at for at in partitions if ends[at] and at not in sampled)
             facts["late"] = key.late
-        cuts = self._last_cuts()
-        cut = cuts[-1][1] if cuts else None
-        facts["frontier"], stamped = self._stamped(cut, partitions, topics)
-        if cut is not None and stamped is not None:
+        cuts, trigger = self._last_cuts()
+        facts["frontier"], stamped = self._stamped(trigger, partitions, topics)
+        if stamped is not None:
+            cut = trigger[-1]
             stamped[control] = self._after_claims(control, stamped[control], ends[control])
             facts["cut_events"] = int((cut.ends - cut.begins).sum())
             planned = by_partition(dict(zip(cut.sources, cut.ends.tolist(), strict=True)), topics)
@@ -275,22 +275,32 @@ class DomainObserver:
         if layout is not None:
             listed = {topic for topic, _ in layout.topics}
         else:  # A job of an earlier release writes no slice log.
-            listed = {source.kafka_topic for _, cut in self._last_cuts()[-1:] for source in cut.sources}
+            listed = {source.kafka_topic for cut in self._last_cuts()[1][-1:] for source in cut.sources}
         listed -= self._table.retired
         found = self._probe.topics({name for name, _ in listed} - {self._names.control})
         return {name: topic for name, topic in found.items() if KafkaTopic(name, topic.topic_id) in listed}
 
-    def _last_cuts(self) -> list[tuple[int, Cut]]:
-        """Returns the last few cuts with the times of their records. A restart writes a key cut, so none spans one."""
+    def _last_cuts(self) -> tuple[list[tuple[int, Cut]], tuple[Cut, ...]]:
+        """Returns the last cuts with the times of their records, and the cuts of the newest trigger.
+
+        They start at the last key cut, which a restart writes, unless that would leave out the previous large trigger.
+        """
         at, _, end = self._range(self._names.cuts)
-        records = list(self._records(at, end - 2 * KEY_EVERY, end))
-        keys = [index for index, record in enumerate(records) if is_key_cut(dict(record.headers))]
-        assembler = CutsAssembler(domain=self._names.domain)
-        cuts: deque[tuple[int, Cut]] = deque(maxlen=_TAIL)
-        for record in records[keys[-1] :] if keys else ():
-            assembler.add(record.value, dict(record.headers))
-            cuts.extend((record.timestamp_ms, cut) for cut in assembler.newest[-1:])
-        return list(cuts) if assembler.newest else []
+        records = list(self._records(at, end - LAST_CUTS, end))
+        headers = [dict(record.headers) for record in records]
+        is_large = any("earlier" in each for each in headers[-2:])
+        start = start_of_newest_trigger(headers, cuts_before=MAX_CUTS_PER_TRIGGER * is_large)
+
+        assembler = CutsAssembler(domain=self._names.domain, seeks_newest=True)
+        cuts: dict[int, tuple[int, Cut]] = {}
+        for record, each in zip(records[start:], headers[start:], strict=True):
+            cuts |= {cut.cut: (record.timestamp_ms, cut) for cut in assembler.add(record.value, each)}
+        if not (trigger := assembler.trigger):
+            return [], ()
+
+        valid = [cuts[number] for number in sorted(cuts) if number <= trigger[-1].cut]
+        firsts = [index for index, (_, cut) in enumerate(valid) if not cut.earlier]
+        return valid[min(firsts[-_TAIL:], default=0) :], trigger
 
     def _frontier(self) -> tuple[Frontier | None, int]:
         """Returns the newest batch and the number of its cut. Every batch writes to every stamps partition."""
@@ -302,16 +312,14 @@ class DomainObserver:
         return None, 0
 
     def _stamped(
-        self, cut: Cut | None, partitions: list[NamedPartition], topics: Mapping[str, TopicInfo]
+        self, trigger: Sequence[Cut], partitions: list[NamedPartition], topics: Mapping[str, TopicInfo]
     ) -> tuple[Frontier | None, Offsets | None]:
         """Returns the newest batch, and the offsets up to which the partitions are stamped."""
         frontier, stamped_cut = self._frontier()
-        if cut is None:
+        if not trigger:
             return frontier, None
-        # The job publishes a cut before it runs that batch, and after it has finished the previous one.
         have_expired = frontier is None and self._starts[NamedPartition(self._names.stamps, 0)] > 0
-        offsets = cut.ends if cut.cut <= stamped_cut or have_expired else cut.begins
-        known = by_partition(dict(zip(cut.sources, offsets.tolist(), strict=True)), topics)
+        known = by_partition(stamped_offsets(trigger, trigger[-1].cut if have_expired else stamped_cut), topics)
         return frontier, {at: max(known.get(at, 0), self._starts[at]) for at in partitions}
 
     def _job_backlog(

@@ -98,7 +98,7 @@ class Checkpoint:
         time_ms, planned_ends = self._plan(planned, record)
         ranges = {NamedPartition(at.topic, at.partition): (ends.get(at, 0), end) for at, end in planned_ends.items()}
         batch = Batch.of(time_ms, _rows(logs, ranges, settings, record), cut=state.hot.batch + 1)
-        after, effects = step(state, batch, record.starts)
+        after, effects = step(state, batch, record.starts, stamps_version=4)
         return FinalState(committed=state, state=after, effects=effects, ends=ends | planned_ends)
 
     def _plan(self, batch: int, record: OldRecord) -> tuple[int, dict[Source, int]]:

@@ -4,7 +4,7 @@ import json
 from dataclasses import replace
 
 import pytest
-from builders.engine_input import configs, run
+from builders.engine_input import engine_config, run
 from hypothesis import given, strategies as st
 
 from totalorder.errors import SettingsError
@@ -142,14 +142,14 @@ def test_no_key_is_shown() -> None:
 
 def asked(state: State, *values: bytes, keys: Signatures | None = SIGNATURES) -> tuple[State, list[object], int]:
     """Returns the responses to these control records, run as one batch."""
-    (config,) = configs()
+    config = engine_config()
     rows = [Row(f"{config.domain}.control", 0, place, control=value) for place, value in enumerate(values)]
     after, effects = step(state, Batch.of(1_000, rows), {}, signatures=keys)
     return after, list(effects.answers), effects.unsigned
 
 
 def test_a_forged_unsubscribe_changes_no_subscription() -> None:
-    (config,) = configs()
+    config = engine_config()
     assert config.domain == "d"
     state, (grant,), unsigned = asked(initial_state(config), encode_request(SUBSCRIBE, signer(SUBSCRIBE)))
     assert isinstance(grant, Grant)
@@ -171,7 +171,7 @@ def test_a_forged_unsubscribe_changes_no_subscription() -> None:
 
 def test_replayed_signed_requests_have_no_effect() -> None:
     """All requests are replayed in any order. Each generation can be used only once."""
-    (config,) = configs()
+    config = engine_config()
     life: list[Request] = [
         SUBSCRIBE,
         replace(SUBSCRIBE, generation=2, nonce="m", topics=("X",)),
@@ -188,8 +188,8 @@ def test_replayed_signed_requests_have_no_effect() -> None:
 
 
 def test_the_sequencer_retires_what_it_signs_itself() -> None:
-    (config,) = configs()
-    (state,), _ = run([[Row("k", 0, 0, topic="k", topic_id="uuid")]], configs())
+    config = engine_config()
+    state, _ = run([[Row("k", 0, 0, topic="k", topic_id="uuid")]], engine_config())
     request = replace(RETIRING, id="sequencer")
     _, (retired,), _ = asked(state, encode_request(request, SIGNATURES.signer(RETIRE)))
     assert isinstance(retired, Retired)

@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 import pytest
-from builders.engine_input import DOMAIN, configs, rows_of, run, same_rows
+from builders.engine_input import DOMAIN, engine_config, rows_of, run, same_rows
 from builders.sources import src
 from hypothesis import given, strategies as st
 from models.reference import Event, Item, change, events
@@ -30,7 +30,7 @@ histories: st.SearchStrategy[list[Item]] = st.lists(
 
 
 def stamped(items: list[Item], partitions: int = 1) -> StampedBatch:
-    _, effects = run([rows_of(items)], configs(partitions=partitions))
+    _, effects = run([rows_of(items)], engine_config(partitions=partitions))
     return effects[0].stamps[0]
 
 

@@ -136,7 +136,6 @@ def test_mark_records_all_offsets_and_older_snapshots_are_deleted(driver: Driver
             domain=driver.settings.domain,
             incarnation=1,
             batch=number + 1,
-            shards=1,
             cut=number + 1,
             ends={
                 Source(driver.names.control, "id-c", 0): number,

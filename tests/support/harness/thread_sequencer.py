@@ -59,6 +59,7 @@ class ThreadSequencer:
         self.stamping.set()
         self.topic_order: tuple[str, ...] = ()
         self.heartbeat_ms = 200
+        self.stamps_version = 5
         self.publishes_cuts = False
         """Set it before the start for patterns and `until="end"`. Every cut is then a key cut."""
         self._cut, self._cut_ends = 0, dict[Source, int]()
@@ -238,7 +239,7 @@ class ThreadSequencer:
     def _stamp(self, state: State, rows: list[Row], producer: Any) -> State:
         cut = self._publish_cut(rows, producer) if self.publishes_cuts else 1
         batch = Batch.of(time.time_ns() // 1_000_000, rows, cut=cut, topic_order=self.topic_order, by_slice=True)
-        state, effects = step(state, batch, {})
+        state, effects = step(state, batch, {}, stamps_version=self.stamps_version)
         for answer in effects.answers:
             producer.send(self.names.grants, key=answer_key(answer), value=encode_answer(answer), partition=0)
         for stamped in effects.stamps:

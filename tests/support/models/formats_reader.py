@@ -120,6 +120,7 @@ def read_part(value: bytes) -> Object:
     places = zip(sums(columns["source_topic"]), sums(columns["source_partition"]), columns["end"], strict=True)
     return {
         **{name: head[name] for name in _FRAME},
+        **({"checksum": head["checksum"]} if "checksum" in head else {}),
         "sources": [[*head["kafka_topics"][topic], partition, end] for topic, partition, end in places],
         "names": dict(zip(ids, head["names"], strict=True)),
         "rows": _rows(columns, head, ids),
@@ -176,7 +177,14 @@ def join_parts(parts: Sequence[Object]) -> Object:
     return {**parts[0], "names": dict(sorted(names.items())), "rows": [row for part in parts for row in part["rows"]]}
 
 
-def digest_of(batch: Object) -> str:
+def is_intact(batch: Object) -> bool:
+    """Whether a whole batch matches its checksum, or in format 4 its digest."""
+    if "checksum" not in batch:
+        return content_hash(batch) == batch["digest"]
+    return blake2b((batch["digest"] + content_hash(batch)).encode(), 16).hex() == batch["checksum"]
+
+
+def content_hash(batch: Object) -> str:
     rows = batch["rows"]
     sources = [[source[:3] for source in batch["sources"]], [source[3] for source in batch["sources"]]]
     entries = [entry for row in rows for entry in row["entries"]]
@@ -356,7 +364,7 @@ def read_state(data: bytes) -> Object:
 
 
 def read_snapshot(parts: Sequence[bytes], digest: str) -> tuple[bytes, bytes]:
-    """The hot and the cold part of a shard's state, from the values of its parts in order."""
+    """The hot and the cold part of a state, from the values of its parts in order."""
     content = unframed(b"".join(parts))
     assert blake2b(content, 16).hex() == digest
     (length,) = struct.unpack("<Q", content[:8])

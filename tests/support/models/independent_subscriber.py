@@ -14,7 +14,7 @@ from typing import Any, NamedTuple, Self
 
 import pyarrow as pa
 from kafka import KafkaConsumer, KafkaProducer, TopicPartition
-from models.formats_reader import digest_of, in_order, join_parts, partition_of, read_part, written
+from models.formats_reader import in_order, is_intact, join_parts, partition_of, read_part, written
 
 LATER = {"later": [1, {"release": None}]}
 HEADERS = [("later", b"\xff release")]
@@ -197,14 +197,15 @@ class OtherSubscriber:
         found: dict[int, dict[int, Batch]] = {part: {} for part in self._needed}
         for record in self._records("stamps"):
             headers = dict(record.headers)
-            assert (headers["kind"], headers["version"]) == (b"stamps", b"4")
+            assert headers["kind"] == b"stamps"
+            assert headers["version"] in (b"4", b"5")
             number, count = int(headers["batch"]), int(headers["parts"])
             begun = parts.setdefault((record.partition, number), [])
             assert len(begun) == int(headers["part"]), "a partly written batch is not supported"
             begun.append(read_part(record.value))
             if len(begun) == count and record.partition in found:
                 whole, before = join_parts(begun), found[record.partition].get(number - 1)
-                assert digest_of(whole) == whole["digest"]
+                assert is_intact(whole)
                 assert before is None or before.content["digest"] == whole["previous_digest"]
                 found[record.partition][number] = Batch(whole, record.offset + 1)
         return found

@@ -84,8 +84,9 @@ def crash(servers):
 def sequencer(servers, root, more):
     flags = ["--domain", DOMAIN, "-b", servers, "--checkpoint-dir", str(root / "checkpoint"), *more]
     config = root.with_name("settings.toml")
+    shards = "shards = 2\n" if tuple(map(int, to.__version__.split(".")[:2])) < (0, 13) else ""
     config.write_text(
-        f"topics = {json.dumps(TOPICS)}\nstarting_offsets = 'latest'\nshards = 2\nstamps_partitions = 4\n"
+        f"topics = {json.dumps(TOPICS)}\nstarting_offsets = 'latest'\n{shards}stamps_partitions = 4\n"
         "keyframe_every = 16\n[topic_settings]\nstamps_retention_ms = -1\n"
     )
     with subprocess.Popen([*COMMAND, "sequence", "--config", str(config), *flags]) as job:

@@ -59,10 +59,16 @@ def test_an_error_names_the_flag_and_not_the_setting(capsys, tmp_path):
     assert capsys.readouterr().err.startswith("totalorder: --sample-interval-ms: ")
 
 
-@pytest.mark.parametrize("flag", ["--shards", "--stamps-partitions"])
-def test_reshard_shows_no_default_for_a_required_flag(helps, flag):
+@pytest.mark.parametrize("words", ["sequence --shards 2", "sequence --reading-tasks=2", "recover --shards=1"])
+def test_a_removed_flag_says_to_remove_it(words, capsys):
+    with pytest.raises(SystemExit, match="2"):
+        main(words.split())
+    assert re.search(r"Setting was removed: --(shards|reading-tasks)\. .*Remove it", capsys.readouterr().err)
+
+
+def test_reshard_shows_no_default_for_its_required_flag(helps):
     def notes(words):
-        return re.findall(r"\[(\w+)", re.search(rf"^  {flag} <.*(\n   .*)*", helps[words], re.M)[0])
+        return re.findall(r"\[(\w+)", re.search(r"^  --stamps-partitions <.*(\n   .*)*", helps[words], re.M)[0])
 
     assert (notes("reshard"), notes("recover")) == (["required"], ["default"])
 
@@ -81,7 +87,6 @@ def test_no_option_shows_two_defaults(helps):
     ("words", "flag", "default"),
     [
         ("sequence", "--max-events-per-batch", "chosen per batch"),
-        ("sequence", "--reading-tasks", "chosen per batch"),
         ("export", "--replication-factor", "3, or the number of brokers if lower"),
     ],
 )

@@ -58,17 +58,15 @@ def test_progress_that_does_not_catch_up_is_still_slow():
 @pytest.mark.parametrize(
     ("events", "batches", "age_ms", "took_ms", "remedy"),
     [
-        (100_000, 3, 1_500, 900, "More shards would help"),
-        (100_000, 0, 9_000, 5_000, "More shards would help"),
-        (100_000, 1, 1_500, 900, "more shards would not help. Raise max_events_per_batch"),
+        (100_000, 3, 1_500, 900, "More executor cores would help"),
+        (100_000, 0, 9_000, 5_000, "More executor cores would help"),
+        (100_000, 1, 1_500, 900, "more cores would not help. Raise max_events_per_batch"),
         (100_000, 0, 60_000, 900, "look for stalls"),
         (500, 3, 1_500, 900, "look for stalls"),
     ],
     ids=["busy", "busy with a long batch", "waits for its trigger", "stalled", "small batches"],
 )
-def test_more_shards_are_advised_only_to_a_job_that_is_busy_with_large_batches(
-    events, batches, age_ms, took_ms, remedy
-):
+def test_more_cores_are_advised_only_to_a_job_that_is_busy_with_large_batches(events, batches, age_ms, took_ms, remedy):
     last = Frontier(batch=9, g=1, incarnation=1, time_ms=NOW_MS - age_ms, took_ms=took_ms)
     earlier = replace(last, batch=9 - batches, time_ms=last.time_ms - 3_000 * bool(batches))
     now = observation(backlog=backlog(5, 900, 100), frontier=last, cut_events=events)

@@ -244,6 +244,8 @@ def test_the_domain_of_each_release_continues(name, spark, tmp_path, caplog):
             report = upgrade(domain.settings(domain.servers), tables=str(domain.tables), spark=spark, settle_s=0.1)
             assert (report.converted, report.g, report.discarded_requests) == (True, domain.story["order"][-1][0], 1)
             assert schema_versions(domain) == {str(VERSION)}
+        if name == NAMES[-1]:  # The batch in which its two shards were killed runs again on their merged state.
+            uncommit(domain.checkpoint)
         assert history(domain) == domain.story["order"]
         order = check_delivery(domain, spark)
         assert history(domain) == order
@@ -354,7 +356,7 @@ def run(domain, *words):
 def test_every_command_names_the_upgrade_and_works_after_it(tmp_path):
     with opened(FIRST, tmp_path) as domain:
         shop, tables = ("--domain", "shop"), ("--tables", domain.tables)
-        job = (*shop, "--topics", ",".join(TOPICS), "--shards", 2, "--keyframe-every", 16, "--checkpoint-dir")
+        job = (*shop, "--topics", ",".join(TOPICS), "--keyframe-every", 16, "--checkpoint-dir")
         for words in (
             ("sequence", *job, domain.checkpoint),
             ("recover", "--check", *job, tmp_path / "empty"),

@@ -162,6 +162,7 @@ def _batch_json(batch: "StampedBatch", record: "Record", frontier: _Frontier) ->
         "frontier": [[*partition, offset] for partition, offset in sorted(frontier.items())],
         "previous_digest": batch.previous_digest,
         "digest": batch.digest,
+        "checksum": batch.checksum or None,
         "stamps": [
             {
                 "g": g,

@@ -9,6 +9,7 @@ from pathlib import Path
 from pkgutil import resolve_name
 from typing import Annotated, Any
 
+from typer import TyperException
 from typer.core import TyperOption
 
 from totalorder.cli.admin.metrics_options import JobMetricsHost, MetricsPort
@@ -39,7 +40,6 @@ _LEADING: dict[str, object] = {
         int | None,
         option("--min-subscriptions -m", "Subscriptions that must contain two topics for them to be ordered: 1 or 2."),
     ],
-    "shards": Annotated[int | None, option("--shards", "Number of shards that stamp in parallel.")],
     "stamps_partitions": Annotated[
         int | None, option("--stamps-partitions", "Number of stamps partitions. Only `reshard` can change it later.")
     ],
@@ -148,6 +148,17 @@ def command_of(models: Iterable[str] = _SEQUENCER_MODELS, *, required: tuple[str
                     notes += f"  [default: {default}]"
                 parameter.help = (parameter.help or "").removesuffix(notes) + notes  # it may have been shown before
             super().format_help(ctx, formatter)
+
+        def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+            """Parses the flags. An unknown one gets its own error if an earlier release had it."""
+            try:
+                return super().parse_args(ctx, args)
+            except TyperException as error:
+                if flag := getattr(error, "option_name", None):
+                    from totalorder.config import refuse_removed
+
+                    refuse_removed({flag.removeprefix("--").replace("-", "_"): flag})
+                raise
 
         def invoke(self, ctx: Any) -> Any:
             """Runs the command. Errors derive a flag from its setting's name, so this corrects those that differ."""

@@ -25,21 +25,20 @@ Run with --check first. Without it, the domain is claimed at once, which invalid
 
 Omit flags that are not listed here, such as --spark and --trigger-ms. A settings file may still contain them.
 """
-_RESHARD = """Change the number of shards or stamps partitions. This writes a new checkpoint.
+_RESHARD = """Add stamps partitions. This writes a new checkpoint.
 
-Stop the sequencer first. Give its usual settings with an empty checkpoint_dir, and the new values of --shards and
---stamps-partitions. An unchanged value may come from the file. Then start the sequencer with the new settings.
-Subscribers, Readers and the lineage job adapt automatically.
+Stop the sequencer first. Give its usual settings with an empty checkpoint_dir, and the new value of
+--stamps-partitions. Then start the sequencer with the new settings. Subscribers, Readers and the lineage job adapt
+automatically.
 
 Stamps partitions are split, so the new number must be a multiple of the current one. A split cannot be undone.
 """
-_LAYOUT = ("shards", "stamps_partitions")
 
 
 def register(app: typer.Typer) -> None:
     """Add the commands."""
     app.command("recover", cls=command_of(), help=_HELP)(run)
-    app.command("reshard", cls=command_of(required=_LAYOUT), help=_RESHARD)(run)
+    app.command("reshard", cls=command_of(required=("stamps_partitions",)), help=_RESHARD)(run)
 
 
 @shared_options(*SEQUENCER)
@@ -49,7 +48,6 @@ def run(
     checkpoint_dir: Annotated[
         str | None, option("--checkpoint-dir", "An empty directory or URI for the new checkpoint.  [required]")
     ] = None,
-    shards: Annotated[int | None, option("--shards", "Number of parallel shards in the new checkpoint.")] = None,
     former_key_file: Annotated[
         str | None,
         option(
@@ -69,11 +67,8 @@ def run(
     command = str(context.info_name)
     reshards = command == "reshard"
     settings = load_settings(config, given, command=command)
-    if reshards and not settings.model_fields_set >= set(_LAYOUT):
-        raise SettingsError(
-            "reshard needs explicit values for both shards and stamps partitions",
-            remedy="Give --shards and --stamps-partitions, even if one of them does not change",
-        )
+    if reshards and "stamps_partitions" not in settings.model_fields_set:
+        raise SettingsError("reshard needs the new number of stamps partitions", remedy="Give --stamps-partitions")
     from totalorder.streaming.recover import recover, reshard
 
     make = reshard if reshards else recover
@@ -111,7 +106,7 @@ def _recovered(report: "Report", settings: "Settings", *, check: bool) -> str:
 def _resharded(report: "Report", settings: "Settings", *, check: bool) -> str:
     had, has = report.stamps_partitions, settings.stamps_partitions
     split = f"{'would be' if check else 'are'} split into {has}, permanently" if has > had else "stay"
-    needs = f"needs --shards {settings.shards} --stamps-partitions {has} --checkpoint-dir {settings.checkpoint_dir}"
+    needs = f"needs --stamps-partitions {has} --checkpoint-dir {settings.checkpoint_dir}"
     end = (
         "Nothing was changed: stop the sequencer, and run this without --check"
         if check

@@ -63,7 +63,6 @@ def run(
     max_events_per_batch: Annotated[
         int | None, option("--max-events-per-batch", "Approximate maximum number of events in a batch.")
     ] = None,
-    reading_tasks: Annotated[int | None, option("--reading-tasks", "Number of tasks that read a large batch.")] = None,
     look_ms: Annotated[
         float | None, option("--sample-interval-ms", "Minimum interval between samples of all partitions' end offsets.")
     ] = None,

@@ -7,7 +7,7 @@ from itertools import pairwise
 import pytest
 from builders.deliveries import Deliver
 from builders.delivery_input import one_event, plain
-from builders.engine_input import DOMAIN, KAFKA_PARTITIONS, configs, rows_of, run
+from builders.engine_input import DOMAIN, KAFKA_PARTITIONS, engine_config, rows_of, run
 from hypothesis import given, settings, strategies as st
 from models.reference import Change, Event, Item, Loss, reference_deliveries, reference_intervals
 
@@ -43,12 +43,12 @@ class Logs:
     """
 
     def __init__(
-        self, items: Sequence[Item], cuts: Sequence[int], *, shards: int, m: int, ghosts: random.Random | None = None
+        self, items: Sequence[Item], cuts: Sequence[int], *, m: int, ghosts: random.Random | None = None
     ) -> None:
         self.rows = rows_of(items, topic_id="i")
         bounds = [0, *sorted(cuts), len(self.rows)]
         batches = [self.rows[start:end] for start, end in pairwise(bounds)]
-        _, effects = run(batches, configs(shards=shards, m=m))
+        _, effects = run(batches, engine_config(m=m))
         self.answers = [answer for effect in effects for answer in effect.answers]
         self.stamps: dict[int, list[StampedBatch]] = {}
         for effect in effects:
@@ -115,9 +115,9 @@ class Logs:
 @pytest.mark.slow
 @settings(max_examples=150, deadline=None)
 @given(all_histories, st.lists(st.integers(0, 40), max_size=5), st.integers(1, 4), st.integers(0, 2**32))
-def test_deliveries_match_the_reference_order(items: list[Item], cuts: list[int], shards: int, seed: int) -> None:
+def test_deliveries_match_the_reference_order(items: list[Item], cuts: list[int], seed: int) -> None:
     rng = random.Random(seed)
-    logs = Logs(items, [min(cut, len(items)) for cut in cuts], shards=shards, m=1, ghosts=rng)
+    logs = Logs(items, [min(cut, len(items)) for cut in cuts], m=1, ghosts=rng)
     machine = DeliveryMachine(id=ME, nonce="n", domain=DOMAIN, max_buffered=10**6)
     delivered = logs.deliver(rng, machine)
     expected = reference_deliveries(items, reference_intervals(items, ME))
@@ -133,10 +133,8 @@ def test_deliveries_match_the_reference_order(items: list[Item], cuts: list[int]
 @pytest.mark.slow
 @settings(max_examples=100, deadline=None)
 @given(lossless_histories, st.lists(st.integers(0, 40), max_size=5), st.integers(1, 4), st.integers(0, 2**32))
-def test_with_m_2_each_topic_is_whole_and_common_pairs_agree(
-    items: list[Item], cuts: list[int], shards: int, seed: int
-) -> None:
-    logs = Logs(items, [min(cut, len(items)) for cut in cuts], shards=shards, m=2)
+def test_with_m_2_each_topic_is_whole_and_common_pairs_agree(items: list[Item], cuts: list[int], seed: int) -> None:
+    logs = Logs(items, [min(cut, len(items)) for cut in cuts], m=2)
     rng = random.Random(seed)
     sequences = {}
     for id_ in (ME, "r", "q"):
@@ -162,12 +160,12 @@ def test_delivery_resumes_from_any_acknowledged_position(
     cuts = [min(cut, len(items)) for cut in cuts]
     rng = random.Random(data.draw(st.integers(0, 2**32)))
     first = DeliveryMachine(id=ME, nonce="n", domain=DOMAIN, max_buffered=10**6)
-    expected = [deliver.g for deliver in Logs(items, cuts, shards=1, m=1).deliver(rng, first)]
+    expected = [deliver.g for deliver in Logs(items, cuts, m=1).deliver(rng, first)]
     acked = data.draw(st.integers(0, len(expected)))
     first.acknowledge(acked)
     if not reference_intervals(items, ME):
         return
     second = DeliveryMachine(id=ME, nonce="n", domain=DOMAIN, position=first.position(), max_buffered=10**6)
     with_its_grant = [*items, Change(ME, frozenset(TOPICS))]
-    logs = Logs(with_its_grant, [*cuts, len(items)], shards=1, m=1)
+    logs = Logs(with_its_grant, [*cuts, len(items)], m=1)
     assert [deliver.g for deliver in logs.deliver(rng, second)] == expected[acked:]

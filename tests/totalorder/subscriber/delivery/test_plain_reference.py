@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from builders.deliveries import Deliver, event_block
 from builders.delivery_input import plain, without_compaction
-from builders.engine_input import DOMAIN, configs, rows_of, run
+from builders.engine_input import DOMAIN, engine_config, rows_of, run
 from hypothesis import given, settings, strategies as st
 from models.plain_delivery import PlainDelivery
 from models.reference import Change, Event, Item, Loss, reference_deliveries, reference_intervals
@@ -71,7 +71,6 @@ class Simulation:
         items: Sequence[Item],
         rng: random.Random,
         *,
-        shards: int,
         m: int,
         forgotten: bool = False,
         retired: bool = False,
@@ -83,7 +82,7 @@ class Simulation:
         records = rows_of(items, topic_id="i")
         self.cuts = sorted(rng.choices(range(len(records) + 1), k=rng.randrange(12))) if cuts is None else cuts
         batches = [records[start:end] for start, end in pairwise([0, *self.cuts, len(records)])]
-        _, effects = run(batches, configs(shards=shards, m=m))
+        _, effects = run(batches, engine_config(m=m))
         self.answers = [answer for effect in effects for answer in effect.answers]
         if forgotten:
             self._forget_links()
@@ -302,8 +301,8 @@ tiny = st.fixed_dictionaries(
 
 @settings(max_examples=150, deadline=None)
 @given(all_histories, st.integers(1, 4), tiny, seeds)
-def test_matches_the_reference_at_every_step(items: list[Item], shards: int, limits: dict[str, Any], seed: int) -> None:
-    sim = Simulation(items, random.Random(seed), shards=shards, m=1, **limits)
+def test_matches_the_reference_at_every_step(items: list[Item], limits: dict[str, Any], seed: int) -> None:
+    sim = Simulation(items, random.Random(seed), m=1, **limits)
     sim.live()
     assert sim.failed is None
     expected = reference_deliveries(items, reference_intervals(items, ME))
@@ -314,36 +313,30 @@ def test_matches_the_reference_at_every_step(items: list[Item], shards: int, lim
 
 @settings(max_examples=100, deadline=None)
 @given(all_histories, st.integers(1, 4), tiny, seeds)
-def test_matches_the_reference_with_deleted_events(
-    items: list[Item], shards: int, limits: dict[str, Any], seed: int
-) -> None:
-    sim = Simulation(items, random.Random(seed), shards=shards, m=1, retired=True, **limits)
+def test_matches_the_reference_with_deleted_events(items: list[Item], limits: dict[str, Any], seed: int) -> None:
+    sim = Simulation(items, random.Random(seed), m=1, retired=True, **limits)
     sim.live(trims=True)
 
 
 @settings(max_examples=100, deadline=None)
 @given(all_histories, st.integers(1, 4), tiny, seeds)
-def test_matches_the_reference_with_missing_grants(
-    items: list[Item], shards: int, limits: dict[str, Any], seed: int
-) -> None:
-    sim = Simulation(items, random.Random(seed), shards=shards, m=1, forgotten=True, **limits)
+def test_matches_the_reference_with_missing_grants(items: list[Item], limits: dict[str, Any], seed: int) -> None:
+    sim = Simulation(items, random.Random(seed), m=1, forgotten=True, **limits)
     sim.live()
 
 
 @settings(max_examples=100, deadline=None)
 @given(lossless_histories, st.integers(1, 4), tiny, seeds)
-def test_matches_the_reference_with_m_2(items: list[Item], shards: int, limits: dict[str, Any], seed: int) -> None:
-    sim = Simulation(items, random.Random(seed), shards=shards, m=2, **limits)
+def test_matches_the_reference_with_m_2(items: list[Item], limits: dict[str, Any], seed: int) -> None:
+    sim = Simulation(items, random.Random(seed), m=2, **limits)
     sim.live()
 
 
 @settings(max_examples=100, deadline=None)
 @given(all_histories, st.integers(1, 4), tiny, seeds)
-def test_resumes_like_the_reference_from_any_position(
-    items: list[Item], shards: int, limits: dict[str, Any], seed: int
-) -> None:
+def test_resumes_like_the_reference_from_any_position(items: list[Item], limits: dict[str, Any], seed: int) -> None:
     rng = random.Random(seed)
-    first = Simulation(items, rng, shards=shards, m=1, **limits)
+    first = Simulation(items, rng, m=1, **limits)
     for _ in range(rng.randrange(60)):
         if not first.read_on():
             break
@@ -355,7 +348,6 @@ def test_resumes_like_the_reference_from_any_position(
     second = Simulation(
         again,
         rng,
-        shards=shards,
         m=1,
         cuts=[*first.cuts, len(items)],
         position=first.machines[0].position(),
@@ -375,7 +367,7 @@ def test_comparison_detects_a_difference() -> None:
             return super().events(EventBlock(source, records[:-1], topics and topics[:-1])) if len(records) > 1 else []
 
     items: list[Item] = [Change(ME, frozenset(TOPICS[:2])), *[Event(TOPICS[0]), Event(TOPICS[1])] * 5]
-    sim = Simulation(items, random.Random(1), shards=1, m=1)
+    sim = Simulation(items, random.Random(1), m=1)
     sim.machines = Careless(id=ME, nonce="n", domain=DOMAIN), sim.machines[1]
     with pytest.raises(AssertionError):
         sim.live()
