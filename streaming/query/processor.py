@@ -272,9 +272,8 @@ def _missing(name: str) -> StateError:
 
 def _frame(records: Sequence[tuple[Any, ...]], figures: Sequence[Mapping[str, Any]]) -> pd.DataFrame:
     """Returns rows of `OUTPUT`. A trigger that has statistics also has records."""
-    frame = pd.DataFrame(records, columns=list(KAFKA_COLUMNS))
-    frame[FIGURES] = [json.dumps(figures), *[""] * (len(records) - 1)] if records else []
-    return frame
+    rows = [(*record, "" if at else json.dumps(figures)) for at, record in enumerate(records)]
+    return pd.DataFrame(rows, columns=list(OUTPUT_COLUMNS))
 
 
 def _figures(folded: _Folded) -> dict[str, Any]:

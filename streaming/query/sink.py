@@ -1,5 +1,6 @@
 """The driver's part in a trigger: it runs the stages around the operator, and writes the result to Kafka (ADR 113)."""
 
+import logging
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
@@ -9,6 +10,7 @@ from pyspark import RDD, Broadcast, StorageLevel
 from pyspark.errors import PySparkException
 from pyspark.sql import DataFrame, SparkSession
 
+from totalorder.jobs.spark.worker_errors import explained
 from totalorder.sequencer.wire.signing import Signatures
 from totalorder.streaming.query.partition_keys import partition_keys
 from totalorder.streaming.query.stages import KAFKA_COLUMNS, ReadCut, read_cut, stamp_cut
@@ -17,6 +19,14 @@ from totalorder.streaming.source.settings import SourceSettings
 _WRITER, _SEQUENCE = "writer", "sequence"
 _ROUTED = KAFKA_COLUMNS | {_WRITER: "int", _SEQUENCE: "bigint"}
 _SCHEMA = ", ".join(f"`{name}` {kind}" for name, kind in _ROUTED.items())
+
+
+class _TriggerFailed(Exception):
+    """Keeps Spark from committing a trigger. The job reports the cause, so py4j need not log a traceback."""
+
+
+for _logger in ("py4j.clientserver", "py4j.java_gateway"):
+    logging.getLogger(_logger).addFilter(lambda record: not record.exc_info or record.exc_info[0] is not _TriggerFailed)
 
 
 class TriggerSink:
@@ -70,7 +80,7 @@ class TriggerSink:
             records.write.format("kafka").options(**self._options).save()
         except Exception as error:
             self.failure = error
-            raise
+            raise _TriggerFailed(explained(error, "the sequencer").what) from None
         finally:
             self._release()
 

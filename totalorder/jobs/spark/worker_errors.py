@@ -256,4 +256,6 @@ def _first_line(message: str) -> str:
         return str(causes[-1][:500])
     if len(lines) > 1 and lines[0].startswith("An error occurred while calling"):  # py4j puts the cause on line 2.
         return lines[1].removeprefix(": ")[:500]
+    if lines and lines[0].startswith("An exception was thrown from the Python worker"):  # A traceback follows.
+        return lines[-1][:500]
     return lines[0][:500] if lines else "no reason given"
