@@ -1,5 +1,6 @@
 """The events and subscriptions of the two workloads. They share one backlog, in one Kafka topic."""
 
+import math
 from dataclasses import dataclass
 from typing import Any
 
@@ -38,7 +39,7 @@ class ScalePlan:
 
     def triggers_at(self, k: int) -> int:
         """Returns the number of measured triggers."""
-        return round(self.triggers * (min(16, max(self.ks)) / min(16, k)) ** 0.5)
+        return round(self.triggers * math.sqrt(min(16, max(self.ks)) / min(16, k)))
 
     def events(self, workload: str, k: int) -> int:
         """Returns the size of a domain's backlog, including its first trigger."""
@@ -62,7 +63,7 @@ class ScalePlan:
 
 _CUTS = {"paper": 100_000, "single": 400_000, "lineage": 250_000}
 PLANS = {
-    Size.SMOKE: ScalePlan(ks=(1, 2, 4), cuts=dict.fromkeys(_CUTS, 2_000), triggers=1, topics=20, subscribers=5),
+    Size.SMOKE: ScalePlan(ks=(1, 4, 8), cuts=dict.fromkeys(_CUTS, 2_000), triggers=1, topics=20, subscribers=5),
     Size.QUICK: ScalePlan(ks=(1, 4, 16), cuts=_CUTS, triggers=1),
     Size.FULL: ScalePlan(ks=(1, 4, 16), cuts=_CUTS, triggers=3, trials=2),
 }

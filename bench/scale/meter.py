@@ -25,6 +25,7 @@ from totalorder.jobs.spark.host import exported
 
 _SAMPLE_S, _SAMPLES_PER_SEARCH, _TIMEOUT_S = 0.04, 10, 120.0
 _JOB_DAEMON = "totalorder.streaming.daemon"
+"""It can run the lineage job's tasks too, whose warm workers cost the same."""
 _JVM_THREADS = {
     "Executor task": TASK_THREADS,
     "C1 Compiler": COMPILER,
