@@ -4,14 +4,14 @@ Replay starts after a snapshot or, without one, at the domain's first batch. The
 events and their order. The control topic, which never expires, gives the rest: the positions that no stamp uses belong
 first to expired leases and then to requests, in offset order. The events themselves are not needed.
 
-The recomputed digests must match those of the snapshot and of every stamped batch. Recovery therefore either restores
-exactly the lost state or fails (docs/adr/0016).
+The recomputed digests and checksums must match those of the snapshot and of every stamped batch. Recovery therefore
+either restores exactly the lost state or fails (docs/adr/0016). completion.py adds the batches that are partly written.
 """
 
 from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from itertools import islice, takewhile
+from itertools import groupby, islice, takewhile
 from typing import Self
 
 import numpy as np
@@ -19,24 +19,25 @@ import numpy as np
 from totalorder.errors import Contradiction, EventsLost, StateError
 from totalorder.sequencer.batch import Batch
 from totalorder.sequencer.engine import Effects, initial_state, step
-from totalorder.sequencer.shards import of_shards, split, with_counts
 from totalorder.sequencer.snapshot import Snapshot, SnapshotMark
-from totalorder.sequencer.state import EngineConfig, State
+from totalorder.sequencer.state import EngineConfig, State, split, with_counts
 from totalorder.sequencer.wire.arrays import Ints, present
 from totalorder.sequencer.wire.chain import Chain
 from totalorder.sequencer.wire.control import (
     Answer,
     BadRequest,
     Unsigned,
+    answer_key,
     claim_in,
     parse_request,
     refuses_as_unsigned,
     without_signature,
 )
+from totalorder.sequencer.wire.limits import MAX_CUTS_PER_TRIGGER
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.signing import Signatures
-from totalorder.sequencer.wire.stamps import Source, StampedBatch
-from totalorder.sequencer.wire.stamps_codec import StampsAssembler, bytes_of
+from totalorder.sequencer.wire.stamps import Source, StampedBatch, StampRows
+from totalorder.sequencer.wire.stamps_codec import VERSION, StampsAssembler, bytes_of
 
 _ANOTHER = "The settings differ from the domain's, or a program other than the sequencer writes to its topics"
 _FORMER_KEYS = (
@@ -86,9 +87,10 @@ class StampsLog:
 
     def __init__(self, domain: str, partitions: int, *, after: Snapshot | None = None) -> None:
         """Starts after the snapshot `after`. Earlier batches are skipped, and its own batch must match its digests."""
-        numbers, states = range(partitions), after.states if after else ()
-        digests = {part: digest for state in states for part, digest in state.hot.digests.items()}
+        numbers, digests = range(partitions), after.state.hot.digests if after else {}
         last = after.mark.batch if after else 0
+        self.partitions = partitions
+        self._keeps_rows = True
         self._assemblers = [StampsAssembler(domain=domain, partition=number) for number in numbers]
         self._chains = [Chain(domain, number, batch=last, digest=digests.get(number, "")) for number in numbers]
         self._waiting: list[deque[StampedBatch]] = [deque() for _ in numbers]
@@ -109,7 +111,14 @@ class StampsLog:
         except EventsLost as lost:
             raise StateError(lost.what, remedy=_DELETED_REMEDY) from None
         if admitted:
-            self._waiting[partition].append(batch)
+            self._waiting[partition].append(batch if self._keeps_rows else _outline(batch))
+            if not self._keeps_rows:
+                self._require_one_trigger(partition)
+
+    def drop_rows(self) -> None:
+        """Keeps no more stamps of the waiting batches or of later ones. Call it once no other batch can be taken."""
+        self._keeps_rows = False
+        self._waiting = [deque(map(_outline, waiting)) for waiting in self._waiting]
 
     def waiting(self, partition: int) -> tuple[int, int]:
         """Returns the number of the partition's batches that wait for other partitions, and their size in bytes."""
@@ -132,24 +141,42 @@ class StampsLog:
         _require_one(found)
         return found
 
-    def whole(self) -> frozenset[int]:
-        """Returns the partitions that have a complete copy of the partly written batch."""
-        return frozenset(number for number, waiting in enumerate(self._waiting) if waiting)
+    def whole(self) -> frozenset[tuple[int, int]]:
+        """Returns the batch number and the partition of each complete copy of a partly written batch."""
+        return frozenset((one.batch, one.partition) for waiting in self._waiting for one in waiting)
 
     def begun(self) -> tuple[StampedBatch, ...]:
-        """Returns the partly written batch. A partition with an incomplete copy is represented by its first part."""
-        whole = [waiting[0] for waiting in self._waiting if waiting]
-        if any(len(waiting) > 1 for waiting in self._waiting):
+        """Returns the copies of the partly written batches, in order. An incomplete one is given by its first part."""
+        found: list[StampedBatch] = []
+        for partition, (assembler, chain) in enumerate(zip(self._assemblers, self._chains, strict=True)):
+            self._require_one_trigger(partition)
+            found += self._waiting[partition]
+            if (part := assembler.begun) is not None and part.batch > chain.last:
+                found.append(part)
+
+        found.sort(key=lambda one: one.batch)
+        for _, copies in groupby(found, key=lambda one: one.batch):
+            _require_one(list(copies))
+        return tuple(found)
+
+    def _require_one_trigger(self, partition: int) -> None:
+        """Raises StateError if a partition is further ahead than the batches of one trigger."""
+        waiting = self._waiting[partition]
+        if len(waiting) > MAX_CUTS_PER_TRIGGER or (waiting and waiting[0].time_ms != waiting[-1].time_ms):
             raise StateError(
-                f"Stamps skip an incomplete batch: batch {whole[0].batch + 1} exists, but some partitions lack batch "
-                f"{whole[0].batch}",
+                f"Stamps skip an incomplete batch: batch {waiting[-1].batch} of a later trigger exists, but some "
+                f"partitions lack batch {waiting[0].batch}",
                 remedy=_ANOTHER,
             )
-        parts = [assembler.begun for assembler in self._assemblers]
-        lasts = [chain.last for chain in self._chains]
-        found = (*whole, *(part for part, last in zip(parts, lasts, strict=True) if part and part.batch > last))
-        _require_one(found)
-        return found
+
+
+def _outline(one: StampedBatch) -> StampedBatch:
+    return replace(one, names={}, rows=StampRows.empty())
+
+
+def hashes_of(stamps: Iterable[StampedBatch]) -> dict[int, tuple[str, str]]:
+    """Returns the digest and the checksum of a batch, by stamps partition."""
+    return {one.partition: (one.digest, one.checksum) for one in stamps}
 
 
 def _require_one(batches: Sequence[StampedBatch]) -> None:
@@ -170,24 +197,33 @@ def _frame(one: StampedBatch) -> tuple[object, ...]:
 
 @dataclass(frozen=True, kw_only=True)
 class Verdicts:
-    """The signature decisions recorded on the grants topic.
+    """Which responses the grants topic has, and the signature decisions that they record.
 
     `unsigned` holds the control offsets of the requests that were rejected as unsigned. It is complete because
-    compaction never removes a rejection. `last` is the batch and control offset of the last response.
+    compaction never removes a rejection. `last` is the batch and control offset of the last response. `newest_g` has
+    the position of the newest response with each record key.
     """
 
     unsigned: frozenset[int]
     last: tuple[int, int]
+    newest_g: Mapping[bytes, int]
 
     @classmethod
     def of(cls, answers: Iterable[Answer]) -> Self:
         """Builds the verdicts from all responses on the grants topic."""
         unsigned, last = set(), (0, -1)
+        newest_g: dict[bytes, int] = {}
         for answer in answers:
             last = max(last, (answer.batch, answer.offset))
+            key = answer_key(answer)
+            newest_g[key] = max(answer.g, newest_g.get(key, 0))
             if refuses_as_unsigned(answer):
                 unsigned.add(answer.offset)
-        return cls(unsigned=frozenset(unsigned), last=last)
+        return cls(unsigned=frozenset(unsigned), last=last, newest_g=newest_g)
+
+    def has(self, answer: Answer) -> bool:
+        """Returns whether the topic has this response or a newer one with the same key."""
+        return self.newest_g.get(answer_key(answer), 0) >= answer.g
 
     def require_same(self, requests: Iterable[tuple[int, bytes]], signatures: Signatures | None) -> None:
         """Raises StateError if these keys would change the recorded decision for a request that will be replayed.
@@ -256,12 +292,19 @@ class ControlLog:
         return self._ahead[0][0] if self._ahead else None
 
 
+@dataclass(frozen=True, kw_only=True)
+class Rerun:
+    """Consecutive batches that every stamps partition has: the state before them, and their stamps without rows."""
+
+    state: State
+    stamps: tuple[StampedBatch, ...]
+
+
 @dataclass(kw_only=True)
 class Recovery:
     """Replays stamps and control records batch by batch. Create it with `from_the_first` or `after_snapshot`.
 
-    `config` gives the shards and stamps partitions of the result. Stamps do not depend on the number of shards, so the
-    replay uses a single one. Past batches may have fewer stamps partitions, if they have been or will be split.
+    `config` gives the stamps partitions of the result. Past batches may have fewer, if they have been or will be split.
 
     `starts` holds the start offsets of event partitions that do not start at 0, and `control` holds the requests. With
     `keys`, every request must be signed. Batches do not record their keys, and digests may not reveal which request
@@ -276,12 +319,16 @@ class Recovery:
     keys: Keys | None = None
     cut: int = 0
     """The cut of the last batch, or 0 if there is none."""
+    unfinished_cut: int = 0
+    """The first cut of the newest trigger. The batches of earlier cuts have written all their responses."""
+    unanswered: Rerun | None = None
+    """The batches from the first one in that trigger whose responses are not all on the grants topic."""
     before: State | None = None
     """The state before the last batch that was run."""
     last: tuple[StampedBatch, ...] = ()
     """The last batch that was run, by stamps partition. Empty before the first batch."""
-    answers: tuple[Answer, ...] = field(default=())
-    """The responses of that batch. Their lower bounds on offsets may be lower than those on the grants topic."""
+    _rejected: list[Answer] = field(default_factory=list)
+    """The replay's rejections of unsigned requests that the grants topic does not have."""
 
     @classmethod
     def from_the_first(
@@ -292,7 +339,7 @@ class Recovery:
         keys: Keys | None = None,
     ) -> Self:
         """Starts at the domain's first batch."""
-        state = initial_state(_in_one(config, config.stamps_partitions))
+        state = initial_state(config)
         return cls(config=config, state=state, starts=starts, control=control, keys=keys)
 
     @classmethod
@@ -303,16 +350,15 @@ class Recovery:
 
         Raises StateError if the settings differ from the domain's or a control key of the snapshot is missing.
         """
-        mark, was = snapshot.mark, snapshot.states[0].cold.config
+        mark, was = snapshot.mark, snapshot.state.cold.config
         for name in _FIXED:
             _require_setting(name, getattr(was, name), getattr(config, name))
         _require_split(was.stamps_partitions, config.stamps_partitions)
         _require_keys(mark.keys, keys)
         config = replace(config, identity=was.identity, incarnation=was.incarnation)
-        (state,) = of_shards(snapshot.states, _in_one(config, was.stamps_partitions))
         return cls(
             config=config,
-            state=with_counts(state),
+            state=with_counts(snapshot.state),
             starts=mark.starts,
             control=control,
             keys=keys,
@@ -325,23 +371,23 @@ class Recovery:
         return self.state.hot.batch
 
     @property
-    def states(self) -> tuple[State, ...]:
-        """The state of each shard."""
-        state = self._among(self.config.stamps_partitions)
-        return of_shards([state], replace(self.config, incarnation=self.state.cold.config.incarnation))
+    def result(self) -> State:
+        """The state in the stamps partitions of `config`."""
+        return self._among(self.config.stamps_partitions)
 
     def absorb(self, stamped: Sequence[StampedBatch]) -> None:
         """Replays one batch, given by stamps partition. Raises StateError if the result differs from the stamps."""
         first = stamped[0]
         self._require_settings(first)
+        self.require_rejections(is_finished=self.cut < self.unfinished_cut)
         self.in_partitions(first.partitions)
         if not self.batch:
             self._begin({one.partition: one.previous_digest for one in stamped})
         self.in_incarnation(first.incarnation)
-        batch = _past(self.state, stamped, self.control)
-        after, effects = self.run(batch)
-        made = {one.partition: one.digest for one in effects.stamps}
-        other = next((one for one in stamped if made.get(one.partition) != one.digest), None)
+
+        after, effects = self.run(_past(self.state, stamped, self.control), self.state, stamps_version=first.version)
+        made = hashes_of(effects.stamps)
+        other = next((one for one in stamped if made.get(one.partition) != (one.digest, one.checksum)), None)
         if other is not None:
             raise StateError(
                 f"Replay does not match the stamps: batch {first.batch} of stamps partition {other.partition} does "
@@ -349,22 +395,39 @@ class Recovery:
                 remedy=f"{_ANOTHER} (keyframe_every is {self.config.keyframe_every}). If requests are signed, use "
                 "the control_key_file that the sequencer last ran with",
             )
+
         self.advance(after, effects)
+        self._note_answers(effects.answers)
 
-    def run(self, batch: Batch, *, again: bool = False) -> tuple[State, Effects]:
-        """Runs a batch and returns the new state and its effects. Call `advance` to keep the result.
+    def _note_answers(self, answers: Sequence[Answer]) -> None:
+        """Notes which responses of the last batch are missing.
 
-        With `again`, the batch replaces the last one. The job may have crashed before it wrote all responses, and
-        removed keys are not valid for requests that have no response yet.
+        They cannot be written as they are, because their lower bounds on offsets may be lower than the job's were.
         """
-        if not again:
-            self._require_refused()
-        basis, keys, last = self.basis(again=again), self.keys, self.control.verdicts.last
-        unanswered = (row for row in batch.control if (basis.hot.batch + 1, int(batch.offset[row])) > last)
+        verdicts = self.control.verdicts
+        self._rejected += [one for one in answers if refuses_as_unsigned(one) and one.offset not in verdicts.unsigned]
+        if self.unanswered is not None:
+            self.unanswered = replace(self.unanswered, stamps=self.unanswered.stamps + self.last_batch().stamps)
+        elif self.cut >= self.unfinished_cut and not all(map(verdicts.has, answers)):
+            self.unanswered = self.last_batch()
+
+    def last_batch(self) -> Rerun:
+        """Returns what is needed to run the last batch again."""
+        assert self.before is not None, "no batch has been run"
+        return Rerun(state=self.before, stamps=tuple(map(_outline, self.last)))
+
+    def run(self, batch: Batch, state: State, *, stamps_version: int = VERSION) -> tuple[State, Effects]:
+        """Runs a batch after `state`, and returns the new state and its effects. Call `advance` to keep the result.
+
+        The job may have crashed before it wrote all responses, and removed keys are not valid for requests that have no
+        response yet.
+        """
+        keys, last = self.keys, self.control.verdicts.last
+        unanswered = (row for row in batch.control if (state.hot.batch + 1, int(batch.offset[row])) > last)
         former = [row for row in unanswered if keys is not None and keys.is_former(batch.control[row])]
         unsigned = {row: without_signature(batch.control[row]) for row in (*self._refused(batch), *former)}
         judged = replace(batch, control={**batch.control, **unsigned})
-        return step(basis, judged, self.starts, signatures=keys.ever if keys else None)
+        return step(state, judged, self.starts, signatures=keys.ever if keys else None, stamps_version=stamps_version)
 
     def _refused(self, batch: Batch) -> list[int]:
         """Returns the rows that the grants topic rejects as unsigned. A key added later does not make them valid."""
@@ -377,18 +440,18 @@ class Recovery:
             )
         return rows
 
-    def _require_refused(self) -> None:
-        """Checks the last batch's rejections. Its responses are sure to be written only once another batch follows."""
-        if taken := Verdicts.of(self.answers).unsigned - self.control.verdicts.unsigned:
-            raise StateError(
-                f"Control key is missing: the request at control offset {min(taken)} was accepted as signed, but "
-                "none of the given keys signed it",
-                remedy=_FORMER_KEYS,
-            )
+    def require_rejections(self, *, is_finished: bool) -> None:
+        """Raises StateError if the replay has rejected a request as unsigned that the job has accepted.
 
-    def basis(self, *, again: bool) -> State:
-        """Returns the state before the next batch or, with `again`, before the last batch."""
-        return self.before if again and self.before is not None else self.state
+        The job's response is sure to be written if a later one is, or if the last batch's trigger `is_finished`.
+        """
+        for rejection in self._rejected[:1]:
+            if is_finished or (rejection.batch, rejection.offset) <= self.control.verdicts.last:
+                raise StateError(
+                    f"Control key is missing: the request at control offset {rejection.offset} was accepted as signed, "
+                    "but none of the given keys signed it",
+                    remedy=_FORMER_KEYS,
+                )
 
     def in_incarnation(self, incarnation: int) -> None:
         """Sets the incarnation of the following batches."""
@@ -404,14 +467,14 @@ class Recovery:
         """Returns the split state. Before the first batch it starts afresh, since no stamps would record the split."""
         config = self.state.cold.config
         if not self.batch and config.stamps_partitions != partitions:
-            return initial_state(_in_one(config, partitions))
+            return initial_state(replace(config, stamps_partitions=partitions))
         _require_split(config.stamps_partitions, partitions)
         return split(self.state, partitions)
 
     def advance(self, after: State, effects: Effects) -> None:
         """Keeps the result of `run` as the last batch."""
         self.before, self.state = self.state, after
-        self.last, self.answers = effects.stamps, effects.answers
+        self.last = effects.stamps
         self.cut = self.last[0].cut if self.last else self.cut
 
     def _begin(self, digests: Mapping[int, str]) -> None:
@@ -422,10 +485,6 @@ class Recovery:
         for name in ("domain", "min_subscriptions"):
             _require_setting(name, getattr(stamped, name), getattr(self.config, name))
         _require_split(stamped.partitions, self.config.stamps_partitions)
-
-
-def _in_one(config: EngineConfig, partitions: int) -> EngineConfig:
-    return replace(config, shards=1, shard=0, stamps_partitions=partitions)
 
 
 _FIXED = ("domain", "min_subscriptions", "topic_by", "keyframe_every")

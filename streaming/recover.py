@@ -5,9 +5,9 @@ The steps are ordered so that recovery can be killed at any point and run again:
 1. Claim the next incarnation on the control topic. This stops any job that is still running.
 2. Wait until that job's last writes have arrived.
 3. Replay the domain's history, starting from the newest snapshot that agrees with the stamps topic.
-4. Write the missing responses and stamps of the last batch, with the old incarnation and the same digests
-   (`recovery.last_batch`).
-5. Write the shard states and then the domain record (`recovery.checkpoint_writer`). The directory does not count as a
+4. Write the missing responses and stamps of the partly written batches, with the old incarnation and the same digests
+   (`sequencer.completion`).
+5. Write the initial state and then the domain record (`recovery.checkpoint_writer`). The directory does not count as a
    checkpoint until that record exists.
 """
 
@@ -31,11 +31,12 @@ from totalorder.jobs.storage.files import FileStore, HadoopStore, LocalStore
 from totalorder.jobs.topics.facts import TopicFacts
 from totalorder.jobs.topics.topic_admin import TopicAdmin
 from totalorder.kafka.log.reader import Ranges
+from totalorder.sequencer.completion import Completion, after_snapshot, complete
 from totalorder.sequencer.recovery import ControlLog, Keys, Recovery, StampsLog, Verdicts, require_all
 from totalorder.sequencer.snapshot import Snapshot, SnapshotMark, cut_of
 from totalorder.sequencer.state import EngineConfig
 from totalorder.sequencer.wire.control import skips_in
-from totalorder.sequencer.wire.cuts import Cut
+from totalorder.sequencer.wire.cuts import Cut, TriggerVersions
 from totalorder.sequencer.wire.damage import Damage, damage_in
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.settings.control_keys import read_keys, read_signatures
@@ -43,8 +44,7 @@ from totalorder.streaming.checkpoint import runs
 from totalorder.streaming.checkpoint.directory import QUERY, RECORD
 from totalorder.streaming.checkpoint.domain_record import CONTROL, FIRST_INCARNATION, FIXED, DomainRecord
 from totalorder.streaming.driver import claims, log_reader, preflight
-from totalorder.streaming.recovery import checkpoint_writer
-from totalorder.streaming.recovery.last_batch import AGAIN, LastBatch, LastBatchRepair, write
+from totalorder.streaming.recovery import checkpoint_writer, last_trigger
 
 SETTLE_S = 5.0
 """How long the domain's topics must receive no writes before recovery treats them as complete."""
@@ -65,8 +65,8 @@ class Report:
         cut: The number of the last completed cut.
         topics: The number of topics in the recovered state.
         subscriptions: The number of subscriptions that have not lapsed.
-        missing_answers: The number of responses that the last batch had not written to the grants topic.
-        missing_stamps: The number of stamps partitions that the last batch had not written completely.
+        missing_answers: The number of responses that the last batches had not written to the grants topic.
+        missing_stamps: The number of stamps partitions that lacked one of the last batches, or part of one.
         snapshot: The batch number of the snapshot that recovery started from, or 0 if it used none.
         stamps_partitions: The number of stamps partitions before the recovery.
     """
@@ -139,13 +139,13 @@ def reshard(
     say: Callable[[str], None] = lambda _: None,
     settle_s: float = SETTLE_S,
 ) -> Report:
-    """Builds a new checkpoint with a different number of shards or stamps partitions.
+    """Builds a new checkpoint with more stamps partitions.
 
     This is `recover` with `splits=True`. Claiming the domain makes the existing checkpoint unusable, so a dry run comes
     first, and nothing is written unless it succeeds.
 
     Args:
-        settings: The sequencer's settings, with the new `shards`, `stamps_partitions` and `checkpoint_dir`.
+        settings: The sequencer's settings, with the new `stamps_partitions` and `checkpoint_dir`.
         check: If true, stop after the dry run.
         former_key_file: See `recover`.
         say: Called with a line of text to report progress.
@@ -214,6 +214,16 @@ def _store(settings: Settings, *, check: bool) -> Iterator[FileStore]:
         stop_session(spark)
 
 
+@dataclass(frozen=True, kw_only=True)
+class _History:
+    """The state after the last batch that all stamps partitions have, the later stamps and the last trigger's cuts."""
+
+    made: Recovery
+    log: StampsLog
+    newest: TriggerVersions
+    snapshot: Snapshot | None = None
+
+
 @dataclass(frozen=True, eq=False)
 class _Recovery:
     """One recovery run.
@@ -240,29 +250,32 @@ class _Recovery:
         ranges = (
             log_reader.written_ranges(settings) if check else log_reader.settle(settings, settle_s, self._on_progress)
         )
-        newest = log_reader.newest_cuts(settings, ranges)
+        newest = log_reader.newest_trigger(settings, ranges)
         marks = log_reader.marks(settings) if settings.own_topics.state in self._own else []
         if not marks:
             self._require_cuts(newest)
         with contextlib.ExitStack() as stack:
             first = known.get(FIRST_INCARNATION)
-            made, log, snapshot = self._replay_history(stack, ranges, marks, first.owner if first else record.identity)
-            answered = log_reader.answers_since(settings, ranges, made.batch)
-            self._require_same_topics(answered.topic_by)
-            repair = LastBatchRepair(settings, self._topics, made, answered, self._on_progress)
-            last = repair.last(log, self._newest(newest, ranges, made, snapshot))
+            history = self._replay_history(stack, ranges, marks, newest, first.owner if first else record.identity)
+            made = history.made
+            responses = log_reader.last_responses(settings, ranges, made.batch)
+            self._require_same_topics(responses.topic_by)
+            reader = last_trigger.CutReader(
+                settings, self._topics, self._keys.present if self._keys else None, self._on_progress
+            )
+            last = complete(made, history.log, history.newest, responses.answers, reader.batch)
             self._require_selected(last.cut, made)
             begin = checkpoint_writer.beginning(settings, made, last)
         if not check:
             self._require_quiet(ranges)
-            write(settings, last)
+            last_trigger.write(settings, last)
         if self._wanted.stamps_partitions > settings.stamps_partitions:
-            # Add partitions only after completing the last batch: a later recovery would complete it in all of them.
+            # Add partitions only after completing the batches: a later recovery would complete them in all of them.
             self._topics.grow(settings.own_topics.stamps, self._wanted.stamps_partitions, check=check)
         if not check:
             record = replace(record, damaged=self._unanswered_damage(begin.ends[CONTROL][0]))
             checkpoint_writer.write(self._store, self._wanted, made, last, record, begin)
-        return self._report(made, last, record, snapshot)
+        return self._report(made, last, record, history.snapshot)
 
     def _record(self, incarnation: int) -> DomainRecord:
         left_out = self._settings.own_topics.replaceable()
@@ -272,34 +285,38 @@ class _Recovery:
     # --- replaying the history ----------------------------------------------------------------------------------------
 
     def _replay_history(
-        self, stack: contextlib.ExitStack, ranges: Ranges, marks: Sequence[SnapshotMark], identity: str
-    ) -> tuple[Recovery, StampsLog, Snapshot | None]:
+        self,
+        stack: contextlib.ExitStack,
+        ranges: Ranges,
+        marks: Sequence[SnapshotMark],
+        newest: TriggerVersions,
+        identity: str,
+    ) -> _History:
         """Replays the history up to the last batch that every stamps partition has.
 
-        Returns the recovered state, the remaining stamps records and the snapshot used. That is the newest snapshot
-        that is consistent with the stamps topic. If there is none, the replay starts from the first batch, provided
-        that Kafka still has it.
+        It starts from the newest snapshot that is consistent with the stamps topic. If there is none, it starts from
+        the first batch, provided that Kafka still has it.
         """
         refused: Error | None = None
         control = partial(self._control, stack, log_reader.verdicts(self._settings, ranges))
         for mark in marks:
             try:
-                return self._from_snapshot(control, ranges, mark)
+                return self._from_snapshot(control, ranges, newest, mark)
             except BrokerUnavailable:
                 raise
             except Error as error:
                 self._on_progress(f"skipping the snapshot of batch {mark.batch:,}: {error.what}")
                 refused = refused or error
         try:
-            return self._from_the_first(control, ranges, identity)
+            return self._from_the_first(control, ranges, newest, identity)
         except BrokerUnavailable:
             raise
         except Error as error:
             raise refused or error from None
 
     def _from_snapshot(
-        self, control: Callable[[int], ControlLog], ranges: Ranges, mark: SnapshotMark
-    ) -> tuple[Recovery, StampsLog, Snapshot]:
+        self, control: Callable[[int], ControlLog], ranges: Ranges, newest: TriggerVersions, mark: SnapshotMark
+    ) -> _History:
         settings, names = self._settings, self._settings.own_topics
         snapshot = log_reader.snapshot(settings, mark)
         self._on_progress(f"starting from the snapshot of batch {mark.batch:,}, cut {mark.cut:,}")
@@ -307,19 +324,25 @@ class _Recovery:
         made = Recovery.after_snapshot(snapshot, self._config(""), control(control_offset), self._keys)
         log = StampsLog(settings.domain, settings.stamps_partitions, after=snapshot)
         require_all(settings.domain, self._stamps_in(ranges), after=mark)
-        self._absorb(made, log, log_reader.ranges_after(ranges, mark, names.stamps))
-        return made, log, snapshot
+
+        own = cut_of(mark)
+        newest = newest or log_reader.newest_trigger(settings, ranges, after=own)
+        self._absorb(made, log, newest, log_reader.ranges_after(ranges, mark, names.stamps))
+        return _History(
+            made=made, log=log, newest=newest if made.last else after_snapshot(newest, own), snapshot=snapshot
+        )
 
     def _from_the_first(
-        self, control: Callable[[int], ControlLog], ranges: Ranges, identity: str
-    ) -> tuple[Recovery, StampsLog, None]:
+        self, control: Callable[[int], ControlLog], ranges: Ranges, newest: TriggerVersions, identity: str
+    ) -> _History:
         settings = self._settings
         starts = self._starts(log_reader.first_cut(settings, ranges))
         made = Recovery.from_the_first(self._config(identity), starts, control(0), self._keys)
         log = StampsLog(settings.domain, settings.stamps_partitions)
         require_all(settings.domain, self._stamps_in(ranges))
-        self._absorb(made, log, ranges)
-        return made, log, None
+        self._require_cuts(newest)
+        self._absorb(made, log, newest, ranges)
+        return _History(made=made, log=log, newest=newest)
 
     def _control(self, stack: contextlib.ExitStack, verdicts: Verdicts, begin: int) -> ControlLog:
         requests = stack.enter_context(contextlib.closing(log_reader.requests(self._settings, begin)))
@@ -329,8 +352,9 @@ class _Recovery:
         """Returns the start and end offset of each stamps partition. The reader detects records that expire later."""
         return {at.partition: bounds for at, bounds in ranges.items() if at.topic == self._settings.own_topics.stamps}
 
-    def _absorb(self, made: Recovery, log: StampsLog, ranges: Ranges) -> None:
+    def _absorb(self, made: Recovery, log: StampsLog, newest: TriggerVersions, ranges: Ranges) -> None:
         """Applies every batch that all stamps partitions have. The remaining records stay in `log`."""
+        made.unfinished_cut = newest[0][0].first_of_trigger
         reported_s = time.monotonic()
         for batch in log_reader.batches(self._settings, ranges, log):
             made.absorb(batch)
@@ -347,22 +371,7 @@ class _Recovery:
         begins = zip(first.sources, first.begins.tolist(), strict=True)
         return {source: begin for source, begin in begins if begin and source.topic != control}
 
-    def _newest(
-        self, found: tuple[Cut, ...], ranges: Ranges, made: Recovery, snapshot: Snapshot | None
-    ) -> tuple[Cut, ...]:
-        """Returns the versions of the newest cut: those `found`, those after the snapshot's cut, or that cut itself."""
-        if snapshot is None:
-            self._require_cuts(found)
-            return found
-        own = cut_of(snapshot.mark)
-        found = found or log_reader.newest_cuts(self._settings, ranges, after=own)
-        if made.last or found[-1].cut != own.cut:
-            return found
-        if not any(_ends(own) == _ends(cut) for cut in found):
-            raise StateError(f"Cannot recover: cut {own.cut} ends differently in Kafka and the snapshot", remedy=AGAIN)
-        return (own,)
-
-    def _require_cuts(self, found: tuple[Cut, ...]) -> None:
+    def _require_cuts(self, found: TriggerVersions) -> None:
         if not found:
             raise StateError(
                 f"Cannot recover: {self._settings.own_topics.cuts} has no cuts. Either domain {self._settings.domain} "
@@ -409,7 +418,7 @@ class _Recovery:
                 remedy="A sequencer is still running for this domain. Stop it and run this command again",
             )
 
-    def _report(self, made: Recovery, last: LastBatch, record: DomainRecord, snapshot: Snapshot | None) -> Report:
+    def _report(self, made: Recovery, last: Completion, record: DomainRecord, snapshot: Snapshot | None) -> Report:
         hot, cold = made.state.hot, made.state.cold
         return Report(
             domain=self._settings.domain,
@@ -424,7 +433,3 @@ class _Recovery:
             snapshot=snapshot.mark.batch if snapshot else 0,
             stamps_partitions=self._settings.stamps_partitions,
         )
-
-
-def _ends(cut: Cut) -> dict[Source, int]:
-    return dict(zip(cut.sources, cut.ends.tolist(), strict=True))

@@ -1,13 +1,16 @@
 """Follows the digest chain of one stamps partition to classify batches as new, duplicate or contradictory."""
 
 from collections import OrderedDict
+from typing import Protocol
 
 from totalorder.errors import BatchesMissing, Contradiction
+from totalorder.sequencer.wire.limits import MAX_CUTS_PER_TRIGGER
 from totalorder.sequencer.wire.stamps import StampedBatch
 
-REMEMBERED_BATCHES = 64
-"""The number of recent batches whose digests are kept for comparison with duplicates.
+REMEMBERED_BATCHES = 2 * MAX_CUTS_PER_TRIGGER
+"""The number of recent batches whose digests and checksums are kept for comparison with duplicates.
 
+A replay writes a whole trigger again, and a replaced job may still be writing the one before.
 Older duplicates are dropped unchecked. Each digest covers the previous one, so a diverging job is still detected when
 it reaches a remembered batch or the next new one.
 """
@@ -16,6 +19,26 @@ CONFLICT_REMEDY = (
     "If Kafka was restored from a backup while this process ran, restart it. Otherwise two sequencers write to this "
     "domain, or a checkpoint was replaced: stop one and start a new domain"
 )
+
+
+class TimedBatch(Protocol):
+    """Anything that has a batch's number and time."""
+
+    @property
+    def batch(self) -> int: ...
+
+    @property
+    def time_ms(self) -> int: ...
+
+
+def is_of_earlier_trigger(one: TimedBatch, other: TimedBatch) -> bool:
+    """Returns whether a batch is known to belong to an earlier trigger than `other`, whose batches have one time.
+
+    Every attempt at a trigger writes its batches again from the first. So a partition's last records can be duplicates
+    of any of them, and its newest batch is found only by reading back to an earlier trigger.
+    """
+    distance = other.batch - one.batch
+    return distance >= MAX_CUTS_PER_TRIGGER or (distance > 0 and one.time_ms != other.time_ms)
 
 
 class Chain:
@@ -28,11 +51,12 @@ class Chain:
         self._name = f"{domain}.stamps[{partition}]"
         self.repeated = 0
         """How many batches were ignored."""
-        self._digests: OrderedDict[int, str] = OrderedDict()
+        self._digests: OrderedDict[int, tuple[str, str]] = OrderedDict()
+        """The digest and the checksum, if it is known, of each remembered batch."""
         self._incarnation = 0
         self.resume_after(batch, digest)
         if digest:
-            self._digests[batch] = digest
+            self._digests[batch] = (digest, "")
 
     def resume_after(self, batch: int, digest: str) -> None:
         """Resumes after the given batch, because the batches in between are not needed."""
@@ -55,7 +79,7 @@ class Chain:
         assert batch.batch == self.last + 1, f"{self._name} accepted batch {batch.batch} after batch {self.last}"
         self._incarnation = batch.incarnation
         self._last = (batch.batch, batch.digest, batch.g)
-        self._digests[batch.batch] = batch.digest
+        self._digests[batch.batch] = (batch.digest, batch.checksum)
         if len(self._digests) > REMEMBERED_BATCHES:
             self._digests.popitem(last=False)
         return True
@@ -63,13 +87,14 @@ class Chain:
     def _is_repeated(self, batch: StampedBatch) -> bool:
         if batch.batch > self._last[0]:
             return False
-        known = self._digests.get(batch.batch)
-        if known is not None and known != batch.digest:
-            raise Contradiction(
-                f"Conflicting stamps: {self._name} has batch {batch.batch} twice, with digests {known[:12]} and "
-                f"{batch.digest[:12]}",
-                remedy=CONFLICT_REMEDY,
-            )
+        digest, checksum = self._digests.get(batch.batch, ("", ""))
+        for name, known, found in (("digests", digest, batch.digest), ("checksums", checksum, batch.checksum)):
+            if known and known != found:
+                raise Contradiction(
+                    f"Conflicting stamps: {self._name} has batch {batch.batch} twice, with {name} {known[:12]} and "
+                    f"{found[:12]}",
+                    remedy=CONFLICT_REMEDY,
+                )
         return True
 
     def _check_follows(self, batch: StampedBatch, last: int, digest: str, g: int) -> None:

@@ -7,6 +7,10 @@ A record's value is a zstd frame that contains a JSON header and integer columns
 lists all sources with their start offsets, so a reader can start there. The following cuts record only how far each
 source advanced since the previous cut. A checksum identifies that previous cut, because two processes of a job may have
 written different cuts with the same number, and the next cut continues only one of them.
+
+One Spark trigger can take several consecutive cuts. The record header `earlier` counts those before a cut, and is left
+out for the first. A trigger's cuts are published before any of its batches is written, and after the previous trigger
+has finished. So only the newest trigger's cuts can be unstamped, and only they can be replaced.
 """
 
 import hashlib
@@ -16,7 +20,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import cached_property, lru_cache
-from itertools import chain, pairwise
+from itertools import chain, islice, pairwise
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -29,6 +33,7 @@ from totalorder.sequencer.wire.limits import (
     MAX_CUT_ADVANCES,
     MAX_CUT_SLICES,
     MAX_CUT_SOURCES,
+    MAX_CUTS_PER_TRIGGER,
     MAX_DIRECTORY_BYTES,
     MAX_KAFKA_TOPIC_CHARS,
     MAX_PARTITION_NUMBER,
@@ -45,6 +50,8 @@ VERSION = 2
 KIND = "cuts"
 KEY_EVERY = 64
 """The maximum interval between key cuts, which limits how many extra cuts a reader must read."""
+LAST_CUTS = KEY_EVERY + 2 * MAX_CUTS_PER_TRIGGER
+"""So many final records include the newest trigger and a key cut from which to decode it, also after a replay."""
 _KEY_EACH_S = 600.0
 """The time after which the next cut is a key cut. On a quiet domain, retention could otherwise delete the only one."""
 _LEVEL, _FAST_FROM_BYTES = 6, 1 << 16
@@ -78,7 +85,7 @@ class Cut:
     a slice the sources ascend, and those that do not advance are omitted. There is one slice, possibly empty, for each
     sample in the batch, and a final slice for the records after the last sample. `topic_order` breaks ties between
     equal timestamps within a slice. `times` has each slice's time in the slice log, or is None for a version 1 cut.
-    Invalid values raise ValueError.
+    `earlier` is the number of cuts before this one in its trigger. Invalid values raise ValueError.
     """
 
     domain: str
@@ -91,11 +98,14 @@ class Cut:
     count: Ints
     topic_order: tuple[str, ...] = ()
     times: tuple[int, ...] | None = None
+    earlier: int = 0
 
     def __post_init__(self) -> None:
         DomainTopics(domain=self.domain)
         _check_within("cut", self.cut, 1)
         _check_within("incarnation", self.incarnation, 0)
+        if not 0 <= self.earlier < min(self.cut, MAX_CUTS_PER_TRIGGER):
+            raise ValueError("the number of earlier cuts in the trigger is out of range")
         _ = self._table
         if self.begins.shape != (len(self.sources),) or (self.begins < 0).any():
             raise ValueError("a source has a missing or negative start offset")
@@ -177,6 +187,11 @@ class Cut:
     def by_slice(self) -> bool:
         """Whether the cut comes from the slice log, so that the order within a slice depends on that slice alone."""
         return self.times is not None
+
+    @property
+    def first_of_trigger(self) -> int:
+        """The number of the first cut of this cut's trigger."""
+        return self.cut - self.earlier
 
     @cached_property
     def ends(self) -> Ints:
@@ -368,7 +383,10 @@ def encode_cut(cut: Cut, *, is_key: bool) -> WireRecord:
             remedy="Use fewer event partitions or shorter topic names",
         )
     version = VERSION if cut.by_slice else 1
-    return WireRecord.of(value, kind=KIND, version=version, incarnation=cut.incarnation, cut=cut.cut, key=int(is_key))
+    earlier = {"earlier": cut.earlier} if cut.earlier else {}
+    return WireRecord.of(
+        value, kind=KIND, version=version, incarnation=cut.incarnation, cut=cut.cut, key=int(is_key), **earlier
+    )
 
 
 def _check_limits(cut: Cut) -> None:
@@ -407,98 +425,172 @@ def _first_of_slices(slice_start: Ints) -> Ints:
 # --- reading ----------------------------------------------------------------------------------------------------------
 
 
+TriggerVersions = tuple[tuple[Cut, ...], ...]
+"""The sequences of cuts that were published for one trigger. There is one, unless the trigger was planned again."""
+
+
 def is_key_cut(headers: Mapping[str, bytes]) -> bool:
     """Whether reading can start at the record with these headers."""
     return headers.get("key") == b"1"
 
 
+def start_of_newest_trigger(headers: Sequence[Mapping[str, bytes]], *, cuts_before: int = 0) -> int:
+    """Returns the index of the record from which the newest trigger and `cuts_before` more cuts can be decoded.
+
+    `headers` are those of the topic's last records. If they do not reach back so far, the result is 0.
+    """
+    numbers = [(_count(each.get("cut")), _count(each.get("earlier"))) for each in headers]
+    wanted = max((number - earlier for number, earlier in numbers), default=0) - cuts_before
+    keys = [(number, index) for index, (number, _) in enumerate(numbers) if is_key_cut(headers[index])]
+    return max((key for key in keys if key[0] <= wanted), default=(0, 0))[1]
+
+
+def _count(header: bytes | None) -> int:
+    """Returns a header's number, or 0 if it has none. The assembler reports a malformed header."""
+    return int(header) if header and header.isdigit() and len(header) < _MAX_DIGITS else 0
+
+
+def stamped_offsets(trigger: Sequence[Cut], stamped_cut: int) -> dict[Source, int]:
+    """Returns how far the sources are stamped, given the newest trigger's cuts and the cut of the newest batch."""
+    stamped = [cut for cut in trigger if cut.cut <= stamped_cut]
+    offsets: dict[Source, int] = {}
+    for cut in reversed(trigger[len(stamped) :]):
+        offsets |= zip(cut.sources, cut.begins.tolist(), strict=True)
+    if stamped:
+        offsets |= zip(stamped[-1].sources, stamped[-1].ends.tolist(), strict=True)
+    return offsets
+
+
 class CutsAssembler:
     """Decodes a domain's cuts in log order, starting at the first key cut or after the known cut `after`.
 
-    If a job publishes a cut but stops before Spark logs it, the next process plans that cut again. The same number then
-    appears with different content. The last version is valid, unless the next cut continues another one. A version that
-    no cut continues was never stamped, which a reader that also has the stamps can verify. If reading started at such a
-    version, the assembler starts again at the next key cut. Cut 1 counts as such a version only with `seeks_newest`,
-    because other readers that find it rely on having the whole history.
+    A job plans a trigger again if it stopped before Spark logged it, or if its records were lost before any was
+    stamped. The same numbers then appear with different content. A new version of one of the newest trigger's cuts
+    replaces that cut and revokes the later ones, unless the next cut continues them. A version that no cut continues
+    was never stamped, which a reader that also has the stamps can verify. If reading started at such a version, the
+    assembler starts again at the next key cut. Cut 1 counts as such a version only with `seeks_newest`, because other
+    readers that find it rely on having the whole history.
     """
 
     def __init__(self, *, domain: str, after: Cut | None = None, seeks_newest: bool = False) -> None:
         self._domain, self._start_cut, self._seeks_newest = domain, after, seeks_newest
-        self._before: Cut | None = None
-        """The cut that the newest cuts continue."""
-        self._newest: list[Cut] = [after] if after else []
-        """The versions of the highest-numbered cut so far, with the valid one last."""
+        self._last: Cut | None = after
+        """The last valid cut."""
+        self._versions: dict[int, list[Cut]] = {after.cut: [after]} if after else {}
+        """The versions of each cut from the one before the newest trigger on. Up to `_last`, the last one is valid."""
 
     @property
     def newest(self) -> tuple[Cut, ...]:
-        """The versions of the highest-numbered cut so far, with the valid one last."""
-        return tuple(self._newest)
+        """The versions of the last valid cut, with the valid one last."""
+        return tuple(self._versions[self._last.cut]) if self._last else ()
+
+    @property
+    def trigger(self) -> tuple[Cut, ...]:
+        """The valid cuts of the newest trigger, as far as they have been read."""
+        numbers = range(self._last.first_of_trigger, self._last.cut + 1) if self._last else ()
+        return tuple(self._versions[number][-1] for number in numbers if number in self._versions)
+
+    def trigger_versions(self) -> TriggerVersions:
+        """Returns every sequence of cuts that the newest trigger may have run. Those published last come first."""
+        if self._last is None:
+            return ()
+        firsts = reversed(self._versions[self.trigger[0].cut])
+        return tuple(islice(chain.from_iterable(map(self._continuations, firsts)), _MAX_SEQUENCES))
+
+    def _continuations(self, cut: Cut) -> Iterator[tuple[Cut, ...]]:
+        following = [known for known in reversed(self._versions.get(cut.cut + 1, ())) if known.continues(cut)]
+        if not following:
+            yield (cut,)
+        for known in following:
+            yield from ((cut, *rest) for rest in self._continuations(known))
 
     def add(self, value: bytes | None, headers: Mapping[str, bytes]) -> tuple[Cut, ...]:
         """Adds the next record and returns the cuts that become valid. Each replaces any earlier cut with its number.
 
-        The result is usually one cut. It is two if the new cut shows that an earlier version of its predecessor was the
-        valid one. It is empty for a duplicate, a cut from a replaced sequencer, or a cut before the first key cut.
+        The result is usually one cut. It is more if the new cut shows that earlier versions of its predecessors were
+        the valid ones. It is empty for a duplicate, a cut from a replaced sequencer, or a cut before the first key cut.
 
         Raises WireError if the record is not a cut of this domain, EventsLost if earlier cuts are missing, and
         Contradiction if it does not continue the previous cut.
         """
-        incarnation, number = self._identity(headers)
-        if not self._newest:
+        incarnation, number, earlier = self._identity(headers)
+        last = self._last
+        if last is None:
             return self._begin(value, headers)
-        newest = self._newest[-1]
-        if incarnation < newest.incarnation or (incarnation == newest.incarnation and number < newest.cut):
+        if (incarnation, number - earlier) < (last.incarnation, last.first_of_trigger):
             return ()
+
         try:
-            return self._again(value, headers) if number == newest.cut else self._next(value, headers, number)
+            return self._add(value, headers, number, last)
         except Contradiction, EventsLost:
-            if self._start_cut is not None and self._before is self._start_cut and number == newest.cut + 1:
+            before = self._valid(last.first_of_trigger - 1)
+            if before is not None and before is self._start_cut and number == last.cut + 1:
                 raise EventsLost(
-                    f"Cuts are missing: {self._domain}.cuts has a cut {newest.cut}, but not the version that cut "
+                    f"Cuts are missing: {self._domain}.cuts has a cut {last.cut}, but not the version that cut "
                     f"{number} continues",
                     remedy="Retention may have left only a version that never ran. Retain cuts for as long as stamps",
                 ) from None
-            if self._before is not None or (newest.cut == 1 and not self._seeks_newest) or newest is self._start_cut:
+            if before is not None or (1 in self._versions and not self._seeks_newest) or last is self._start_cut:
                 raise
-            # No cut continues the key cut at which reading started, so it is a stale record that never ran.
-            self._newest = []
+            # No cut continues the trigger in which reading started, so its records are stale.
+            self._last, self._versions = None, {}
             return self._begin(value, headers)
 
     def _begin(self, value: bytes | None, headers: Mapping[str, bytes]) -> tuple[Cut, ...]:
-        if is_key_cut(headers):
-            self._newest = [self._read(value, headers, ())]
-        return tuple(self._newest)
+        return self._accept([self._read(value, headers, ())]) if is_key_cut(headers) else ()
 
-    def _next(self, value: bytes | None, headers: Mapping[str, bytes], number: int) -> tuple[Cut, ...]:
-        last = self._newest[-1].cut
-        if number > last + 1:
+    def _add(self, value: bytes | None, headers: Mapping[str, bytes], number: int, last: Cut) -> tuple[Cut, ...]:
+        if number < last.first_of_trigger:
+            raise self._discontinuity(number)
+        previous = self._versions.get(number - 1, [])
+        if not previous and number > last.cut:
             raise EventsLost(
-                f"Cuts are missing: {self._domain}.cuts goes from cut {last} to {number}, and Kafka has deleted the "
-                "cuts in between",
+                f"Cuts are missing: {self._domain}.cuts goes from cut {last.cut} to {number}, and Kafka has deleted "
+                "the cuts in between",
                 remedy="Nothing was skipped. Start again from the oldest data that Kafka still has",
             )
-        cut = self._read(value, headers, self._newest)
-        # A new source may start at any offset, so prefer the version that shares the most sources, then the last.
-        fitting = [known for known in reversed(self._newest) if cut.continues(known)]
-        before = max(fitting, key=lambda known: len(set(known.sources) & set(cut.sources)), default=None)
-        if before is None:
-            raise self._discontinuity(cut.cut)
-        shown = (before, cut) if before is not self._newest[-1] else (cut,)
-        self._before, self._newest = before, [cut]
-        return shown
+        if not previous and not is_key_cut(headers):
+            return ()
 
-    def _again(self, value: bytes | None, headers: Mapping[str, bytes]) -> tuple[Cut, ...]:
-        before = () if self._before is None else (self._before,)
-        if not before and not is_key_cut(headers):
+        cut = self._read(value, headers, previous)
+        if (valid := self._valid(number)) is not None and cut.same_as(valid):
             return ()
-        cut = self._read(value, headers, before)
-        if before and not cut.continues(*before):
-            raise self._discontinuity(cut.cut)
-        if cut.same_as(self._newest[-1]):
-            return ()
-        others = [known for known in self._newest if not known.same_as(cut)]
-        self._newest = [*others[1 - _MAX_KNOWN :], cut]
-        return (cut,)
+        return self._accept(self._with_predecessors(cut))
+
+    def _valid(self, number: int) -> Cut | None:
+        is_valid = self._last is not None and number <= self._last.cut and number in self._versions
+        return self._versions[number][-1] if is_valid else None
+
+    def _with_predecessors(self, cut: Cut) -> list[Cut]:
+        """Returns the cut after those of its predecessors that are not valid now. Raises Contradiction if none fits."""
+        cuts = [cut]
+        while previous := self._versions.get(cut.cut - 1):
+            # A new source may start at any offset, so prefer the version that shares the most sources, then the last.
+            fitting = [known for known in reversed(previous) if cut.continues(known)]
+            if not fitting:
+                raise self._discontinuity(cut.cut)
+            sources = set(cut.sources) if len(fitting) > 1 else set()
+            cut = max(fitting, key=lambda known: len(sources.intersection(known.sources)))
+            if cut is self._valid(cut.cut):
+                break
+            cuts.append(cut)
+        return cuts[::-1]
+
+    def _accept(self, cuts: Sequence[Cut]) -> tuple[Cut, ...]:
+        """Makes consecutive cuts the last valid ones, and forgets the versions that no later cut can continue."""
+        last = cuts[-1]
+        if self._last is not None and self._last.incarnation < last.incarnation:
+            self._versions = {number: known for number, known in self._versions.items() if number < last.cut}
+        for cut in cuts:
+            others = [known for known in self._versions.get(cut.cut, ()) if not known.same_as(cut)]
+            self._versions[cut.cut] = [*others[1 - _MAX_KNOWN :], cut]
+
+        before = last.first_of_trigger - 1
+        self._versions = {number: known for number, known in self._versions.items() if number >= before}
+        if before in self._versions:
+            del self._versions[before][:-1]
+        self._last = last
+        return tuple(cuts)
 
     def _read(self, value: bytes | None, headers: Mapping[str, bytes], before: Iterable[Cut]) -> Cut:
         """Decodes a record into a complete cut. A non-key cut must continue one of the cuts in `before`."""
@@ -506,14 +598,15 @@ class CutsAssembler:
             raise self._error("it has no value")
         with _readable():
             head, columns = _unpack(value, has_times=headers["version"] != b"1")
-        if (head.domain, head.incarnation, head.cut) != (self._domain, *self._identity(headers)):
+        incarnation, number, earlier = self._identity(headers)
+        if (head.domain, head.incarnation, head.cut) != (self._domain, incarnation, number):
             raise self._error(f"its content is cut {head.cut} of {head.domain}")
         with _readable():
             if head.topics is not None:
-                return _key_cut(head, columns)
+                return _key_cut(head, columns, earlier)
             for known in before:
                 if known.end_check == head.check:
-                    return _cut(head, columns, known.sources, known.ends, known.topic_order)
+                    return _cut(head, columns, known.sources, known.ends, known.topic_order, earlier)
         raise self._discontinuity(head.cut)
 
     def _discontinuity(self, number: int) -> Contradiction:
@@ -522,7 +615,7 @@ class CutsAssembler:
             remedy=CONFLICT_REMEDY,
         )
 
-    def _identity(self, headers: Mapping[str, bytes]) -> tuple[int, int]:
+    def _identity(self, headers: Mapping[str, bytes]) -> tuple[int, int, int]:
         if headers.get("kind") != KIND.encode():
             raise self._error(f"it has no header kind={KIND}")
         if headers.get("version") not in (b"1", str(VERSION).encode()):
@@ -532,7 +625,7 @@ class CutsAssembler:
                 remedy="Upgrade totalorder for this process",
             )
         try:
-            return int(headers["incarnation"]), int(headers["cut"])
+            return int(headers["incarnation"]), int(headers["cut"]), int(headers.get("earlier", b"0"))
         except KeyError, ValueError:
             raise self._error("its cut headers are missing or malformed") from None
 
@@ -542,6 +635,8 @@ class CutsAssembler:
 
 _MAX_KNOWN = 4
 """The number of versions kept per cut. A job normally has one process, plus at times one that is shutting down."""
+_MAX_SEQUENCES = 16
+_MAX_DIGITS = 20
 
 
 @contextmanager
@@ -578,12 +673,12 @@ def _columns(layout: Iterable[tuple[int, int]], planes: memoryview) -> list[Ints
     return found
 
 
-def _key_cut(head: _Head, columns: Sequence[Ints]) -> Cut:
+def _key_cut(head: _Head, columns: Sequence[Ints], earlier: int) -> Cut:
     topic, partition, begins, *advances = columns
     pairs = zip(np.cumsum(topic).tolist(), np.cumsum(partition).tolist(), strict=True)
     topics = {at: (name, topic_id) for at, (name, topic_id) in enumerate(map(_list, _list(head.topics)))}
     sources = tuple(Source(*topics[at], number) for at, number in pairs)
-    cut = _cut(head, advances, sources, begins, tuple(_list(head.topic_order)))
+    cut = _cut(head, advances, sources, begins, tuple(_list(head.topic_order)), earlier)
     if cut.begin_check != head.check:
         raise ValueError("the checksum does not match the start offsets")
     return cut
@@ -596,7 +691,12 @@ def _list(value: object) -> list[Any]:
 
 
 def _cut(
-    head: _Head, advances: Sequence[Ints], sources: tuple[Source, ...], begins: Ints, topic_order: tuple[str, ...]
+    head: _Head,
+    advances: Sequence[Ints],
+    sources: tuple[Source, ...],
+    begins: Ints,
+    topic_order: tuple[str, ...],
+    earlier: int,
 ) -> Cut:
     lengths, steps, count, *times = advances
     if lengths.min(initial=0) < 0 or lengths.max(initial=0) > len(steps) or lengths.sum() != len(steps):
@@ -615,4 +715,5 @@ def _cut(
         count=count,
         topic_order=topic_order,
         times=tuple(np.cumsum(times[0]).tolist()) if times else None,
+        earlier=earlier,
     )

@@ -38,6 +38,7 @@ class CheckpointFacts:
         planned_offsets: The offsets at which the batch `planned` ends.
         planned_ms: The time of the batch `planned`, which its stamps also carry.
         committed_cut: The number of the cut of the batch `committed`, or 0.
+        planned_cut: The number of the last cut of the batch `planned`, or 0.
     """
 
     record: DomainRecord | None
@@ -47,6 +48,7 @@ class CheckpointFacts:
     planned_offsets: Mapping[Source, int]
     planned_ms: int
     committed_cut: int = 0
+    planned_cut: int = 0
 
 
 def read_record(store: FileStore, where: str) -> DomainRecord | None:
@@ -70,6 +72,7 @@ def read_checkpoint(store: FileStore, where: str) -> CheckpointFacts:
         planned_offsets=planned_offsets,
         planned_ms=planned_ms,
         committed_cut=planned_end(store, record, committed, where).cut if record and committed >= 0 else 0,
+        planned_cut=planned_end(store, record, planned, where).cut if record and planned >= 0 else 0,
     )
 
 

@@ -118,27 +118,3 @@ def _require_answers(written: Sequence[Answer], made: Sequence[Answer], *, first
                 "another one with the records that Kafka has now",
                 remedy=_REMEDY,
             )
-
-
-def require_identical(written: OutputTail, stamped: StampedBatch, answers: Sequence[Answer]) -> None:
-    """Raises StateError if an earlier attempt of a batch wrote something else than this one will.
-
-    `stamped` is this attempt's batch for any stamps partition, and `answers` are all its responses.
-    """
-    for partition, tail in sorted(written.tails.items()):
-        # Another time shows another batch, which `require_agreement` explains.
-        if (tail.batch, tail.time_ms) == (stamped.batch, stamped.time_ms) and tail.g not in (None, stamped.g):
-            raise StateError(
-                f"Replayed batch differs: batch {stamped.batch} ends at g {tail.g} in stamps partition {partition}, "
-                f"but at g {stamped.g} with the records that Kafka has now",
-                remedy=_REMEDY,
-            )
-    made = {answer.g: encode_answer(answer) for answer in answers}
-    for answer in written.answers:
-        is_of_batch = (answer.incarnation, answer.batch) == (stamped.incarnation, stamped.batch)
-        if is_of_batch and made.get(answer.g) != encode_answer(answer):
-            raise StateError(
-                f"Replayed batch differs: batch {stamped.batch} has written a response at g {answer.g}, but gives "
-                "another one with the records that Kafka has now",
-                remedy=_REMEDY,
-            )

@@ -16,10 +16,10 @@ from totalorder.kafka.log.reader import LogReader, Ranges
 from totalorder.kafka.topic_ids import NamedPartition
 from totalorder.kafka.transport import Record, headers_of
 from totalorder.sequencer.snapshot import Snapshot, SnapshotAssembler, SnapshotMark, decode_mark
-from totalorder.sequencer.wire.control import Answer, Grant, answer_key, decode_answer
-from totalorder.sequencer.wire.cuts import Cut, CutsAssembler
+from totalorder.sequencer.wire.control import Answer, Grant, decode_answer
+from totalorder.sequencer.wire.cuts import Cut, CutsAssembler, TriggerVersions
 from totalorder.sequencer.wire.damage import Damage, damage_in
-from totalorder.sequencer.wire.limits import MAX_CONTROL_BYTES
+from totalorder.sequencer.wire.limits import MAX_CONTROL_BYTES, MAX_CUTS_PER_TRIGGER
 from totalorder.sequencer.wire.stamps import StampedBatch
 from totalorder.streaming.checkpoint.directory import CheckpointFacts
 from totalorder.streaming.checkpoint.domain_record import FIRST_INCARNATION
@@ -34,10 +34,10 @@ _MAX_SNAPSHOTS = 4
 writes to the state topic or the sequencer has no permission to delete from it."""
 _AHEAD, _AHEAD_BYTES = 256, 64_000_000
 """A stamps partition is paused when this many of its batches, or bytes, are waiting for another partition."""
-_LAST_CUTS = 8
-"""The last records of the cuts topic can be stale duplicates."""
+_LAST_CUTS = MAX_CUTS_PER_TRIGGER + 8
+"""The last records of the cuts topic can be stale duplicates of a whole trigger."""
 _NEWEST_CUTS = 512
-"""This many records at the end of the cuts topic include a key cut, even if many of them are duplicates."""
+"""This many records at the end of the cuts topic usually include a key cut before the newest trigger."""
 
 
 def preflight_facts(settings: Settings, topics: Mapping[str, TopicFacts], checkpoint: CheckpointFacts) -> Facts:
@@ -128,10 +128,18 @@ def batches(settings: Settings, ranges: Ranges, log: "StampsLog") -> Iterator[tu
         return any(map(gt, log.waiting(at.partition), (_AHEAD, _AHEAD_BYTES)))
 
     with LogReader.of(settings) as reader:
+        unread = dict(mine)
         for record in reader.records(mine, is_ahead=is_ahead):
+            at = NamedPartition(record.topic, record.partition)
+            unread[at] = (record.offset + 1, mine[at][1])
             log.add(record.partition, record.value, headers_of(record), record.offset)
             while (batch := log.take()) is not None:
                 yield batch
+
+        # Some partition has ended, and others may be paused with the rest of a large trigger unread.
+        log.drop_rows()
+        for record in reader.records(unread):
+            log.add(record.partition, record.value, headers_of(record), record.offset)
 
 
 def requests(settings: Settings, wanted: int) -> Generator[tuple[int, bytes]]:
@@ -151,24 +159,16 @@ def requests(settings: Settings, wanted: int) -> Generator[tuple[int, bytes]]:
 
 
 @dataclass(frozen=True, kw_only=True)
-class BatchResponses:
-    """The responses on the grants topic from a given batch onwards.
+class LastResponses:
+    """The end of the grants topic.
 
     Attributes:
-        answers: The responses.
-        newest_g: The global sequence number of the newest response for each record key.
+        answers: The responses that may belong to the newest trigger, in log order, with their Kafka timestamps.
         topic_by: The `topic_by` setting that the grants record, or None if there is no grant.
-        time_ms: The Kafka timestamp of the last response.
     """
 
-    answers: tuple[Answer, ...]
-    newest_g: Mapping[bytes, int]
+    answers: tuple[tuple[Answer, int], ...]
     topic_by: str | None
-    time_ms: int
-
-    def has(self, answer: Answer) -> bool:
-        """Returns whether the topic has this response or a newer one with the same key."""
-        return self.newest_g.get(answer_key(answer), 0) >= answer.g
 
 
 def verdicts(settings: Settings, ranges: Ranges) -> "Verdicts":
@@ -186,34 +186,31 @@ def _answers(settings: Settings, ranges: Ranges) -> Iterator[tuple[Answer, int]]
             yield decode_answer(record.value or b""), record.timestamp_ms
 
 
-def answers_since(settings: Settings, ranges: Ranges, batch: int) -> BatchResponses:
-    """Reads the responses of this batch and later ones. Can raise WireError or BrokerUnavailable."""
-    found: list[Answer] = []
-    newest_g: dict[bytes, int] = {}
-    topic_by, time_ms = None, 0
+def last_responses(settings: Settings, ranges: Ranges, batch: int) -> LastResponses:
+    """Reads the responses of this batch's trigger and later batches. Can raise WireError or BrokerUnavailable."""
+    found: list[tuple[Answer, int]] = []
+    topic_by = None
     for answer, written_ms in _answers(settings, ranges):
         topic_by = answer.topic_by if isinstance(answer, Grant) else topic_by
-        if answer.batch >= batch:
-            key = answer_key(answer)
-            found.append(answer)
-            newest_g[key], time_ms = max(answer.g, newest_g.get(key, 0)), written_ms
-    return BatchResponses(answers=tuple(found), newest_g=newest_g, topic_by=topic_by, time_ms=time_ms)
+        if answer.batch > batch - MAX_CUTS_PER_TRIGGER:
+            found.append((answer, written_ms))
+    return LastResponses(answers=tuple(found), topic_by=topic_by)
 
 
 def first_cut(settings: Settings, ranges: Ranges) -> Cut:
     """Returns the domain's first cut. Raises StateError if it has expired."""
     at, (begin, end) = _cuts(settings, ranges)
     found = _newest(settings, at, begin, min(end, begin + 1))
-    if not found or found[0].cut != 1:
+    if not found or found[0][0].cut != 1:
         raise StateError(
             f"Cannot recover: {at.topic} no longer starts with cut 1, so the domain's start offsets are unknown",
             remedy="Recovery needs that cut or a snapshot. Start a new domain with longer stamps and cuts retention",
         )
-    return found[0]
+    return found[0][0]
 
 
-def newest_cuts(settings: Settings, ranges: Ranges, *, after: Cut | None = None) -> tuple[Cut, ...]:
-    """Returns every version of the newest cut, with the effective one last.
+def newest_trigger(settings: Settings, ranges: Ranges, *, after: Cut | None = None) -> TriggerVersions:
+    """Returns every version of the newest trigger's cuts.
 
     The result is empty if the topic has no key cut. If the caller passes a known cut, no key cut is needed, and the
     known cut is returned when nothing follows it.
@@ -221,7 +218,8 @@ def newest_cuts(settings: Settings, ranges: Ranges, *, after: Cut | None = None)
     at, (begin, end) = _cuts(settings, ranges)
     if after is not None:
         return _newest(settings, at, begin, end, after)
-    return _newest(settings, at, max(begin, end - _NEWEST_CUTS), end) or _newest(settings, at, begin, end)
+    found = _newest(settings, at, max(begin, end - _NEWEST_CUTS), end)
+    return found if found and not found[0][0].earlier else _newest(settings, at, begin, end)
 
 
 def _cuts(settings: Settings, ranges: Ranges) -> tuple[NamedPartition, tuple[int, int]]:
@@ -229,12 +227,12 @@ def _cuts(settings: Settings, ranges: Ranges) -> tuple[NamedPartition, tuple[int
     return found
 
 
-def _newest(settings: Settings, at: NamedPartition, begin: int, end: int, after: Cut | None = None) -> tuple[Cut, ...]:
+def _newest(settings: Settings, at: NamedPartition, begin: int, end: int, after: Cut | None = None) -> TriggerVersions:
     assembler = CutsAssembler(domain=settings.domain, after=after, seeks_newest=True)
     with LogReader.of(settings) as reader:
         for record in reader.records({at: (begin, end)}):
             assembler.add(record.value, headers_of(record))
-    return assembler.newest
+    return assembler.trigger_versions()
 
 
 def settle(settings: Settings, settle_s: float, on_progress: Callable[[str], None]) -> Ranges:

@@ -222,7 +222,7 @@ def _later_start(settings: Settings, facts: Facts, record: DomainRecord, *, may_
     for name in FIXED:
         old, new = record.fixed[name], getattr(settings, name)
         if old != new:
-            may_change = name in ("shards", "stamps_partitions")
+            may_change = name == "stamps_partitions"
             other = "change it with `totalorder reshard`" if may_change else "start a new domain with a new checkpoint"
             yield f"Fixed setting changed: {name} is {new!r}, but the checkpoint has {old!r}. Set it back, or {other}"
     if record.fixed["domain"] != settings.domain:
@@ -344,10 +344,10 @@ def must_replan(
     checkpoint: CheckpointFacts,
     written: OutputTail,
 ) -> bool:
-    """Returns whether the planned, uncommitted batch includes lost offsets and must be planned again.
+    """Returns whether the planned, uncommitted trigger includes lost offsets and must be planned again.
 
     Otherwise the events after the gap would be ordered before the loss is reported. Raises StateError if part of the
-    batch has already been written, because the batch can then no longer be reproduced.
+    trigger has already been written, because its batches can then no longer be reproduced.
     """
     taken = [at for at, (begin, _) in lost.items() if checkpoint.planned_offsets.get(at, 0) > begin]
     if checkpoint.planned <= checkpoint.committed or not taken:
@@ -358,7 +358,8 @@ def must_replan(
     (begin, end), at = lost[taken[0]], taken[0]
     raise StateError(
         f"Records of a partly written batch were removed: {at.topic}[{at.partition}], offsets {begin} to {end - 1}",
-        remedy=f"If the stamps topic has the whole batch, {_RECOVER}. Otherwise, start a new domain",
+        remedy=f"If the stamps topic has the whole batch with these offsets, or none of it, {_RECOVER}. "
+        "Otherwise, start a new domain",
     )
 
 
@@ -376,13 +377,15 @@ def _checkpoint_covers_output(settings: Settings, facts: Facts, record: DomainRe
     """
     newest, planned, control = facts.written.newest, facts.checkpoint.planned, control_of(settings, record)
     begun = record.recovered.batch if record.recovered else 0
+    # Each cut gives at most one batch.
+    cuts = max(0, facts.checkpoint.planned_cut - (record.beginning.cut if record.beginning else 0))
     written = facts.written.without(record.ids_left)
     if newest > begun and planned < 0:
         yield (
             f"Spark's checkpoint files are missing: {settings.checkpoint_dir} has none, but the domain has reached "
             f"batch {newest}. Restore them from a backup, or {_RECOVER}"
         )
-    elif newest > begun + planned + 1 or written.is_past(facts.checkpoint.planned_offsets, record.starts, control):
+    elif newest > begun + cuts or written.is_past(facts.checkpoint.planned_offsets, record.starts, control):
         yield (
             f"Checkpoint is out of date: {settings.own_topics.stamps} or {settings.own_topics.grants} has batch "
             f"{newest}, but {settings.checkpoint_dir} ends before it. It is an old copy or has lost its newest files. "
@@ -393,7 +396,7 @@ def _checkpoint_covers_output(settings: Settings, facts: Facts, record: DomainRe
 
 
 def _replay_matches(settings: Settings, facts: Facts, record: DomainRecord) -> Iterator[str]:
-    """Checks that a stamped but uncommitted batch, which will run again, has the same time as the planned batch."""
+    """Checks that the stamps of an uncommitted trigger, which will run again, have the time that it will run with."""
     stamped, checkpoint, control = facts.written.stamped, facts.checkpoint, control_of(settings, record)
     runs_again = facts.written.without(record.ids_left).stamps_are_past(checkpoint.next_offsets, record.starts, control)
     if stamped is not None and runs_again and stamped.time_ms != checkpoint.planned_ms:

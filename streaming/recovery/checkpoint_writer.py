@@ -1,4 +1,4 @@
-"""Writes a recovered checkpoint: the shard states, the start offsets of the next batch and the domain record."""
+"""Writes a recovered checkpoint: the initial state, the start offsets of the next batch and the domain record."""
 
 from collections.abc import Mapping
 from dataclasses import replace
@@ -6,17 +6,17 @@ from dataclasses import replace
 from totalorder.config import Settings
 from totalorder.errors import StateError
 from totalorder.jobs.storage.files import FileStore
+from totalorder.sequencer.completion import AGAIN, Completion
 from totalorder.sequencer.recovery import Recovery
 from totalorder.sequencer.state import encode_cold, encode_hot
 from totalorder.sequencer.wire.stamps import KafkaTopic, Source
 from totalorder.streaming.checkpoint.directory import RECORD, seed_digest, write_seed
 from totalorder.streaming.checkpoint.domain_record import DomainRecord, EventTopic, RecoveryPoint, TopicState
 from totalorder.streaming.checkpoint.offset_log import BatchEnd
-from totalorder.streaming.recovery.last_batch import AGAIN, LastBatch
 from totalorder.streaming.source.rows import InitialState, encode_seed
 
 
-def beginning(settings: Settings, made: Recovery, last: LastBatch) -> BatchEnd:
+def beginning(settings: Settings, made: Recovery, last: Completion) -> BatchEnd:
     """Returns the offsets at which the next batch starts.
 
     Raises StateError if a stamped event lies after them or an unanswered request lies before them.
@@ -45,22 +45,21 @@ def beginning(settings: Settings, made: Recovery, last: LastBatch) -> BatchEnd:
 
 
 def write(
-    store: FileStore, settings: Settings, made: Recovery, last: LastBatch, record: DomainRecord, begin: BatchEnd
+    store: FileStore, settings: Settings, made: Recovery, last: Completion, record: DomainRecord, begin: BatchEnd
 ) -> None:
-    """Writes the shard states, and then the domain record that makes the directory a checkpoint."""
-    seeds = []
-    for shard, state in enumerate(made.states):
-        config = replace(state.cold.config, identity=record.identity, incarnation=record.incarnation)
-        # The counts can be much larger than the rest of the state, so the processor recomputes them when it loads it.
-        cold = encode_cold(replace(state.cold, config=config, counts={}))
-        data = encode_seed(InitialState(shard=shard, hot=encode_hot(state.hot), cold=cold))
-        write_seed(store, shard, data)
-        seeds.append(seed_digest(data))
+    """Writes the initial state, and then the domain record that makes the directory a checkpoint."""
+    state = made.result
+    config = replace(state.cold.config, identity=record.identity, incarnation=record.incarnation)
+    # The counts can be much larger than the rest of the state, so the processor recomputes them when it loads it.
+    cold = encode_cold(replace(state.cold, config=config, counts={}))
+    data = encode_seed(InitialState(hot=encode_hot(state.hot), cold=cold))
+    write_seed(store, data)
+
     record = replace(
         record,
         topics=_event_topics(settings, made, last),
         orders=(last.cut.topic_order,),
-        recovered=RecoveryPoint(batch=made.batch, begin=begin, seeds=tuple(seeds)),
+        recovered=RecoveryPoint(batch=made.batch, begin=begin, seeds=(seed_digest(data),)),
     )
     store.write(RECORD, record.encode())
 
@@ -77,7 +76,7 @@ def _by_number(topics: tuple[EventTopic, ...], at: Mapping[Source, int], control
     return {number: tuple(parts[part] for part in sorted(parts)) for number, parts in sorted(ends.items())}
 
 
-def _event_topics(settings: Settings, made: Recovery, last: LastBatch) -> tuple[EventTopic, ...]:
+def _event_topics(settings: Settings, made: Recovery, last: Completion) -> tuple[EventTopic, ...]:
     """Returns every topic that the domain ever read. Those that are not in the last cut are deleted or retired."""
     cold = made.state.cold
     control = settings.own_topics.control

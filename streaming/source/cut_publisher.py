@@ -2,6 +2,7 @@
 
 import time
 from collections.abc import Callable
+from dataclasses import replace
 
 from totalorder.kafka.log.writer import LogWriter
 from totalorder.sequencer.wire.cuts import Cut, CutEncoder
@@ -13,8 +14,9 @@ from totalorder.streaming.source.settings import SourceSettings
 class CutPublisher:
     """Sends each cut once. An earlier process may have sent it too.
 
-    Readers let only the newest cut be replaced. So a trigger's first cut may be sent before Spark has logged the
-    trigger, and the others only afterwards. `cut_of` builds the cut of the batch between two ends.
+    A trigger's first cut may be sent before Spark has logged the trigger, and the others only afterwards. Each names
+    its place in the trigger, which shows readers the cuts that may still be unstamped or replaced. `cut_of` builds the
+    cut of the batch between two ends.
     """
 
     def __init__(self, settings: SourceSettings, cut_of: Callable[[BatchEnd, BatchEnd], Cut]) -> None:
@@ -27,7 +29,8 @@ class CutPublisher:
         """Sends those cuts of the trigger from `begin` to `end` that this process has not just sent."""
         sent = end.cuts.index(self._newest) + 1 if self._newest in end.cuts else 0
         for before, after in batches_of(begin, end)[sent:]:
-            record = self._encoder.encode(self._cut_of(before, after), now_s=time.monotonic())
+            cut = replace(self._cut_of(before, after), earlier=before.cut - begin.cut)
+            record = self._encoder.encode(cut, now_s=time.monotonic())
             self._writer.send(record.value, record.headers)
             self._newest = after
 

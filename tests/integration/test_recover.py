@@ -1,4 +1,4 @@
-"""Rebuilds a lost checkpoint from Kafka with more shards and stamps partitions, while subscribers keep running."""
+"""Rebuilds a lost checkpoint from Kafka with more stamps partitions, while subscribers keep running."""
 
 import json
 import shutil
@@ -125,11 +125,11 @@ def test_lost_checkpoint_is_rebuilt_and_subscribers_continue(
         assert not state.exists()
         assert len(list(records(broker.bootstrap_servers, settings.own_topics.control))) == len(control)
         before, settings = settings, settings.model_copy(update={"stamps_partitions": 16})
-        report = reshard(settings.model_copy(update={"shards": 2}), settle_s=0.5)
+        report = reshard(settings, settle_s=0.5)
         assert vars(report) == told
         assert (report.incarnation, report.g, report.topics, report.subscriptions) == (2, 103, 2, 3)
 
-        with Sequencer(settings.model_copy(update={"shards": 2}), spark=spark) as sequencer:
+        with Sequencer(settings, spark=spark) as sequencer:
             publish(producer, topics, range(140, 200))
             for reader in readers:
                 reader.until_delivered(100 * len(reader.topics))

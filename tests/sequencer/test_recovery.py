@@ -11,11 +11,8 @@ from totalorder.errors import Contradiction, StateError
 from totalorder.sequencer.batch import Batch, Row
 from totalorder.sequencer.engine import step
 from totalorder.sequencer.recovery import ControlLog, StampsLog, Verdicts
-from totalorder.sequencer.shards import of_shards
 from totalorder.sequencer.wire.control import (
-    Answer,
     Claim,
-    Grant,
     Renew,
     Subscribe,
     encode_answer,
@@ -23,6 +20,7 @@ from totalorder.sequencer.wire.control import (
     encode_request,
 )
 from totalorder.sequencer.wire.signing import Signatures
+from totalorder.sequencer.wire.stamps_codec import encode_stamps
 
 
 def history(seed: int, batches: int = 20) -> History:
@@ -32,18 +30,13 @@ def history(seed: int, batches: int = 20) -> History:
     return made
 
 
-def replace_bounds(answer: Answer) -> Answer:
-    """Normalizes the offset bounds, which may be lower because stamps do not locate records without a topic."""
-    return replace(answer, next_offsets={}) if isinstance(answer, Grant) else answer
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(30))
 def test_recovery_rebuilds_the_state_that_was_lost(seed: int) -> None:
     lost = history(seed)
     made, log = lost.recovery()
     assert not log.begun()
-    assert canonical(made.states) == canonical(lost.states)
+    assert canonical(made.result) == canonical(lost.state)
     assert made.control.next_offset <= lost.handed_over
 
 
@@ -61,7 +54,7 @@ def test_signed_requests_are_recovered_only_with_their_keys() -> None:
         lost = History(rng, config_of(rng), signatures=Signatures(keys=("k" * 32,), domain="d"))
         lost.run(20)
         made, _ = lost.recovery()
-        assert canonical(made.states) == canonical(lost.states)
+        assert canonical(made.result) == canonical(lost.state)
         lost.signatures = Signatures(keys=("another" * 5,), domain="d")
         refused += is_refused(lost)
     assert refused >= 4, "some histories must have no successful subscription"
@@ -89,7 +82,7 @@ def test_request_refused_before_its_key_was_added_stays_refused(seed: int) -> No
     lost = with_a_new_key(seed)
     lost.former_keys = (OLD,)
     made, _ = lost.recovery()
-    assert canonical(made.states) == canonical(lost.states)
+    assert canonical(made.result) == canonical(lost.state)
 
 
 @pytest.mark.slow
@@ -99,7 +92,7 @@ def test_missing_former_key_never_gives_a_wrong_state(seed: int, keys: tuple[str
     lost = with_a_new_key(seed)
     lost.signatures = Signatures(keys=keys, domain="d") if keys else None
     with suppress(StateError):
-        assert canonical(lost.recovery()[0].states) == canonical(lost.states)
+        assert canonical(lost.recovery()[0].result) == canonical(lost.state)
 
 
 @pytest.mark.parametrize(("keys", "why"), [((NEW,), "offset 1 .* accepted as signed"), ((), "offset 2 .* as unsigned")])
@@ -141,7 +134,7 @@ def signed_by_the_old_key(keys: tuple[str, ...], *, shown: bool, answered: bool)
 def test_removed_key_does_not_verify_an_unanswered_request(shown: bool) -> None:
     lost = signed_by_the_old_key((NEW,), shown=shown, answered=False)
     made, _ = lost.recovery()
-    assert canonical(made.states) == canonical(lost.states)
+    assert canonical(made.result) == canonical(lost.state)
     assert list(made.state.cold.subscriptions) == ["a0"]
 
 
@@ -149,7 +142,7 @@ def test_removed_key_does_not_verify_an_unanswered_request(shown: bool) -> None:
 def test_removed_key_verifies_a_request_that_was_granted(shown: bool) -> None:
     lost = signed_by_the_old_key((NEW, OLD), shown=shown, answered=True)
     made, _ = lost.recovery()
-    assert canonical(made.states) == canonical(lost.states)
+    assert canonical(made.result) == canonical(lost.state)
     assert "a1" in made.state.cold.subscriptions
 
 
@@ -159,7 +152,7 @@ def test_grant_visible_only_in_stamps_needs_the_keys_of_the_crashed_job() -> Non
     with pytest.raises(StateError, match="does not follow from the control topic"):
         lost.recovery()
     lost.signatures = Signatures(keys=(NEW, OLD), domain="d")
-    assert canonical(lost.recovery()[0].states) == canonical(lost.states)
+    assert canonical(lost.recovery()[0].result) == canonical(lost.state)
 
 
 @pytest.mark.parametrize(
@@ -182,32 +175,31 @@ def test_a_split_before_the_first_batch_gives_the_state_that_a_later_recovery_fi
     more = replace(lost.config, stamps_partitions=2 * lost.config.stamps_partitions)
     (made, _), (later, _) = lost.recovery(), lost.recovery(more)
     made.config = more
-    assert canonical(made.states) == canonical(later.states)
+    assert canonical(made.result) == canonical(later.result)
 
 
 @pytest.mark.parametrize("seed", range(30))
 def test_batch_interrupted_anywhere_is_detected_and_reproduced(seed: int) -> None:
     lost = history(seed, batches=12)
     batch = lost.next_batch()
-    before = canonical(lost.states)
+    before = canonical(lost.state)
     whole = History(random.Random(0), lost.config)
-    whole.states, whole.starts = list(lost.states), lost.starts
+    whole.state, whole.starts = lost.state, lost.starts
     size = whole.write(batch, None)
     crash_after = lost.rng.randint(0, size)
     answered = len(lost.answers)
     lost.write(batch, crash_after)
     made, log = lost.recovery()
-    if made.batch == whole.states[0].hot.batch:  # all stamps had been written
-        assert canonical(made.states) == canonical(whole.states)
+    if made.batch == whole.state.hot.batch:  # all stamps had been written
+        assert canonical(made.result) == canonical(whole.state)
         assert not log.begun()
-        if size:
-            assert [replace_bounds(one) for one in made.answers] == [replace_bounds(one) for one in whole.answers]
+        assert (made.unanswered is None) == (len(lost.answers) - answered == len(whole.answers))
         return
-    assert canonical(made.states) == before
+    assert canonical(made.result) == before
     begun = log.begun()
     assert all((one.batch, one.time_ms, one.cut) == (made.batch + 1, batch.time_ms, batch.cut) for one in begun)
-    after, effects = made.run(batch)
-    assert canonical(of_shards([after], lost.config)) == canonical(whole.states)
+    after, effects = made.run(batch, made.state)
+    assert canonical(after) == canonical(whole.state)
     digests = {one.partition: one.digest for one in effects.stamps}
     assert all(digests[one.partition] == one.digest for one in begun)
     answers = [encode_answer(answer) for answer in effects.answers]
@@ -215,15 +207,14 @@ def test_batch_interrupted_anywhere_is_detected_and_reproduced(seed: int) -> Non
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_recovery_with_other_shards_continues_with_the_same_stamps(seed: int) -> None:
+def test_recovered_state_continues_with_the_same_stamps(seed: int) -> None:
     lost = history(seed)
-    shards = lost.rng.randint(1, lost.config.stamps_partitions)
-    made, _ = lost.recovery(replace(lost.config, shards=shards))
+    made, _ = lost.recovery()
     done = len(lost.stamped)
     for _ in range(5):
         batch = lost.next_batch()
         lost.write(batch, None)
-        made.advance(*made.run(batch))
+        made.advance(*made.run(batch, made.state))
         if len(lost.stamped) == done:
             continue
         expected = {one.partition: one.digest for one in lost.stamped[done:]}
@@ -242,28 +233,47 @@ def test_only_parts_of_the_next_batch_count_as_a_partly_written_batch() -> None:
     made, log = lost.recovery()
     assert not log.begun()
     whole = History(random.Random(0), lost.config)
-    whole.states, whole.starts = lost.states, lost.starts
+    whole.state, whole.starts = lost.state, lost.starts
     while not begun_parts(whole, 0):
         batch = lost.next_batch()
         whole.stamps[0].clear()
         whole.write(batch, None)
-        whole.states = lost.states
+        whole.state = lost.state
     lost.stamps[0].append(begun_parts(whole, 0)[0])
     _, log = lost.recovery()
     assert [(one.partition, one.batch, one.time_ms) for one in log.begun()] == [(0, made.batch + 1, batch.time_ms)]
 
 
+def test_each_batch_is_replayed_in_its_own_format() -> None:
+    rng = random.Random(0)
+    lost = History(rng, config_of(rng), stamps_version=4)
+    lost.run(6)
+    lost.stamps_version = 5
+    lost.run(6)
+    assert {one.version for one in lost.stamped} == {4, 5}
+    assert canonical(lost.recovery()[0].result) == canonical(lost.state)
+
+
+def test_stamps_with_the_right_digest_and_another_content_are_refused() -> None:
+    """The digest covers only the input. A topic sequence number is part of the content."""
+    lost = history(0, batches=6)
+    right = next(one for one in reversed(lost.stamped) if len(one.rows))
+    wrong = replace(right, rows=replace(right.rows, n=right.rows.n + 1)).with_checksum()
+    earlier = [record for record in lost.stamps[right.partition] if int(record[1]["batch"]) < right.batch]
+    lost.stamps[right.partition] = [*earlier, *((part.value, dict(part.headers)) for part in encode_stamps(wrong))]
+    with pytest.raises(StateError, match=f"does not match the stamps: batch {right.batch}"):
+        lost.recovery()
+
+
 def test_later_incarnation_continues_from_an_earlier_one() -> None:
     lost = history(3)
     made, _ = lost.recovery()
-    lost.states = [
-        replace(state, cold=replace(state.cold, config=replace(state.cold.config, incarnation=2)))
-        for state in made.states
-    ]
+    cold = made.result.cold
+    lost.state = replace(made.result, cold=replace(cold, config=replace(cold.config, incarnation=2)))
     lost.run(10)
     again, _ = lost.recovery()
-    assert canonical(again.states) == canonical(lost.states)
-    assert again.states[0].cold.config.incarnation == 2
+    assert canonical(again.result) == canonical(lost.state)
+    assert again.state.cold.config.incarnation == 2
 
 
 # --- errors -----------------------------------------------------------------------------------------------------------
@@ -304,13 +314,13 @@ def test_a_changed_request_is_refused() -> None:
 
 
 def test_control_that_was_cut_short_is_refused() -> None:
-    lost = next(found for seed in range(99) if (found := history(seed)).states[0].hot.control_g)
+    lost = next(found for seed in range(99) if (found := history(seed)).state.hot.control_g)
     lost.control.clear()
     with pytest.raises(StateError, match="more requests than the control topic has"):
         lost.recovery()
 
 
-def test_partitions_that_are_two_batches_apart_are_refused() -> None:
+def test_partitions_that_are_two_triggers_apart_are_refused() -> None:
     lost = next(found for seed in range(99) if (found := history(seed)).config.stamps_partitions > 1)
     last = {headers["batch"] for _, headers in lost.stamps[1][-2:]} | {lost.stamps[1][-1][1]["batch"]}
     lost.stamps[1] = [record for record in lost.stamps[1] if int(record[1]["batch"]) < int(max(last, key=int)) - 1]
@@ -332,7 +342,7 @@ def test_two_contents_of_one_batch_are_a_contradiction() -> None:
 
 def test_a_job_whose_domain_was_taken_over_stops() -> None:
     lost = history(2)
-    state = lost.states[0]
+    state = lost.state
 
     def claimed(incarnation: int, offset: int) -> Batch:
         claim = encode_claim(Claim(incarnation=incarnation, owner="recovered"))

@@ -14,7 +14,6 @@ from totalorder.errors import Contradiction, Error, StateError, WireError
 from totalorder.sequencer.batch import Batch, Row
 from totalorder.sequencer.engine import step
 from totalorder.sequencer.recovery import Recovery, require_all
-from totalorder.sequencer.shards import counts_of, of_shards, with_counts
 from totalorder.sequencer.snapshot import (
     Snapshot,
     SnapshotAssembler,
@@ -24,7 +23,7 @@ from totalorder.sequencer.snapshot import (
     encode_mark,
     encode_parts,
 )
-from totalorder.sequencer.state import State, Subscription
+from totalorder.sequencer.state import State, Subscription, counts_of, with_counts
 from totalorder.sequencer.wire.control import Claim, encode_claim
 from totalorder.sequencer.wire.signing import Signatures
 
@@ -74,7 +73,7 @@ def test_recovery_from_trimmed_stamps_is_exact_or_refused(seed: int) -> None:
             continue
         assert not lost.gone(mark.batch)
         made = checked(lost, mark)
-        assert canonical(made.states) == canonical(lost.states)
+        assert canonical(made.result) == canonical(lost.state)
         assert made.control.next_offset <= lost.handed_over
         assert made.cut == (lost.stamped[-1].cut if made.last else mark.cut)
 
@@ -110,32 +109,31 @@ def has_only_what_is_late(lost: History, mark: SnapshotMark) -> bool:
 def test_batch_interrupted_anywhere_is_reproduced_from_a_snapshot(seed: int) -> None:
     lost = history(seed)
     mark = lost.rng.choice(lost.marks)
-    batch, before = lost.next_batch(), canonical(lost.states)
+    batch, before = lost.next_batch(), canonical(lost.state)
     whole = History(random.Random(0), lost.config)
-    whole.states, whole.starts = list(lost.states), lost.starts
+    whole.state, whole.starts = lost.state, lost.starts
     size = whole.write(batch, None)
     lost.write(batch, lost.rng.randint(0, size))
     made, log = lost.recovery(behind=mark)
-    if made.batch == whole.states[0].hot.batch:
-        assert canonical(made.states) == canonical(whole.states)
+    if made.batch == whole.state.hot.batch:
+        assert canonical(made.result) == canonical(whole.state)
         assert not log.begun()
         return
-    assert canonical(made.states) == before
-    after, effects = made.run(batch)
-    assert canonical(of_shards([after], lost.config)) == canonical(whole.states)
+    assert canonical(made.result) == before
+    after, effects = made.run(batch, made.state)
+    assert canonical(after) == canonical(whole.state)
     digests = {one.partition: one.digest for one in effects.stamps}
     assert all(digests[one.partition] == one.digest for one in log.begun())
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_other_shards_go_on_from_a_snapshot(seed: int) -> None:
+def test_state_from_a_snapshot_continues_with_the_same_stamps(seed: int) -> None:
     lost = history(seed)
-    shards = lost.rng.randint(1, lost.config.stamps_partitions)
-    made, _ = lost.recovery(replace(lost.config, shards=shards), behind=lost.rng.choice(lost.marks))
+    made, _ = lost.recovery(behind=lost.rng.choice(lost.marks))
     for _ in range(5):
         batch, done = lost.next_batch(), len(lost.stamped)
         lost.write(batch, None)
-        made.advance(*made.run(batch))
+        made.advance(*made.run(batch, made.state))
         if len(lost.stamped) > done:
             expected = {one.partition: one.digest for one in lost.stamped[done:]}
             assert {one.partition: one.digest for one in made.last} == expected
@@ -144,8 +142,8 @@ def test_other_shards_go_on_from_a_snapshot(seed: int) -> None:
 @pytest.mark.parametrize("seed", range(20))
 def test_counts_are_those_of_the_engine(seed: int) -> None:
     lost = history(seed)
-    told = [replace(state, cold=replace(state.cold, counts={})) for state in lost.states]
-    assert canonical(list(map(with_counts, told))) == canonical(lost.states)
+    told = replace(lost.state, cold=replace(lost.state.cold, counts={}))
+    assert canonical(with_counts(told)) == canonical(lost.state)
 
 
 def test_counts_of_a_hand_made_domain() -> None:
@@ -165,7 +163,7 @@ def claimed(offset: int, owner: str = "lost", incarnation: int = 1, *more: Row) 
 
 
 def test_only_the_jobs_own_claim_requests_a_snapshot() -> None:
-    state = history(1).states[0]
+    state = history(1).state
     assert step(state, claimed(900), {}, claimed_at=3)[1].asked_at == 900
     for batch in (claimed(900, "other"), claimed(900, incarnation=3), claimed(3), claimed(2)):
         assert step(state, batch, {}, claimed_at=3)[1].asked_at is None
@@ -173,14 +171,14 @@ def test_only_the_jobs_own_claim_requests_a_snapshot() -> None:
 
 
 def test_a_claim_changes_nothing_beside_the_snapshot() -> None:
-    state = history(1).states[0]
+    state = history(1).state
     after, effects = step(state, claimed(900), {}, claimed_at=3)
     assert after is state
     assert not effects.stamps
     event = Row("new", 0, 0, topic="x", topic_id="new-1")
     alone, _ = step(state, Batch.of(10**7, [event], cut=99), {})
     beside, effects = step(state, claimed(900, "lost", 1, event), {}, claimed_at=3)
-    assert canonical([beside]) == canonical([alone])
+    assert canonical(beside) == canonical(alone)
     assert (effects.asked_at, effects.events) == (900, 1)
 
 
@@ -207,15 +205,15 @@ def with_new_snapshot(seed: int) -> History:
 def lost_seed() -> int:
     for seed in range(999):
         found = with_new_snapshot(seed)
-        cold = found.states[0].cold
-        if found.config.shards == 2 and cold.retired and cold.subscriptions and cold.sources:
+        cold = found.state.cold
+        if found.config.stamps_partitions == 2 and cold.retired and cold.subscriptions and cold.sources:
             return seed
     raise AssertionError
 
 
 @pytest.fixture
 def lost(lost_seed: int) -> History:
-    """A domain with two shards, a subscription and a retired topic."""
+    """A domain with two stamps partitions, a subscription and a retired topic."""
     return with_new_snapshot(lost_seed)
 
 
@@ -227,29 +225,23 @@ def test_parts_may_come_twice_and_mixed_and_of_other_batches(lost: History) -> N
     for value, headers in records:
         assembler.add(value, headers)
     found = assembler.snapshot()
-    assert canonical(list(map(with_counts, found.states))) == canonical(lost.states)
+    assert canonical(with_counts(found.state)) == canonical(lost.state)
 
 
-def test_missing_or_conflicting_shard_state_is_refused(lost: History) -> None:
-    mark, (one, other) = lost.marks[-1], lost.states
-    with pytest.raises(StateError, match="lacks the state of shard 1"):
-        assembled(mark, [one])
-    later = replace(other, hot=replace(other.hot, g=other.hot.g + 1))
-    with pytest.raises(StateError, match="two different states for shard 1"):
-        assembled(mark, [one, other, later])
-    with pytest.raises(StateError, match="shards disagree"):
-        assembled(mark, [one, later])
+def test_conflicting_states_are_refused(lost: History) -> None:
+    later = replace(lost.state, hot=replace(lost.state.hot, g=lost.state.hot.g + 1))
+    with pytest.raises(StateError, match="two different states"):
+        assembled(lost.marks[-1], [lost.state, later])
 
 
 def test_missing_part_or_wrong_digest_is_refused(lost: History) -> None:
     whole, other_digest = SnapshotAssembler(mark=lost.marks[-1]), SnapshotAssembler(mark=lost.marks[-1])
-    for state in lost.states:
-        records = list(encode_parts(state, 100))
-        assert len(records) > 1
-        for record in records[1:]:
-            whole.add(record.value, dict(record.headers))
-        for record in records:
-            other_digest.add(record.value, dict(record.headers) | {"digest": b"f" * 32})
+    records = list(encode_parts(lost.state, 100))
+    assert len(records) > 1
+    for record in records[1:]:
+        whole.add(record.value, dict(record.headers))
+    for record in records:
+        other_digest.add(record.value, dict(record.headers) | {"digest": b"f" * 32})
     with pytest.raises(StateError, match="lacks the state of shard 0"):
         whole.snapshot()
     with pytest.raises(WireError, match="the state of shard 0 does not match its digest"):
@@ -259,18 +251,17 @@ def test_missing_part_or_wrong_digest_is_refused(lost: History) -> None:
 def test_damaged_parts_are_refused(lost: History) -> None:
     for at in range(0, 400, 7):
         assembler = SnapshotAssembler(mark=lost.marks[-1])
-        for state in lost.states:
-            for number, record in enumerate(encode_parts(state)):
-                value = bytearray(record.value)
-                if number == 0 and state is lost.states[0]:
-                    value[at % len(value)] ^= 1 << at % 8
-                assembler.add(bytes(value), dict(record.headers))
+        for number, record in enumerate(encode_parts(lost.state)):
+            value = bytearray(record.value)
+            if number == 0:
+                value[at % len(value)] ^= 1 << at % 8
+            assembler.add(bytes(value), dict(record.headers))
         try:
             found = assembler.snapshot()
         except Error:
             continue
         # Some bits of a zstd frame do not affect its content.
-        assert canonical(list(map(with_counts, found.states))) == canonical(lost.states)
+        assert canonical(with_counts(found.state)) == canonical(lost.state)
 
 
 Change = Callable[[State], Any]
@@ -303,15 +294,14 @@ def test_states_that_no_sequencer_has_are_refused(lost: History, name: str) -> N
         return replace(state, cold=replace(state.cold, **{name: COLD[name](state)}))
 
     with pytest.raises(StateError, match="Invalid sequencer state in"):
-        assembled(lost.marks[-1], [changed(state) for state in lost.states])
+        assembled(lost.marks[-1], [changed(lost.state)])
 
 
 def test_the_state_of_another_batch_is_refused(lost: History) -> None:
     mark = lost.marks[-1]
     assembler = SnapshotAssembler(mark=mark)
-    for state in lost.snapshot(lost.marks[-2]).states:
-        for record in encode_parts(state):
-            assembler.add(record.value, dict(record.headers) | {"batch": b"%d" % mark.batch})
+    for record in encode_parts(lost.snapshot(lost.marks[-2]).state):
+        assembler.add(record.value, dict(record.headers) | {"batch": b"%d" % mark.batch})
     with pytest.raises(StateError, match=f"belongs to batch {lost.marks[-2].batch} instead of batch {mark.batch}"):
         assembler.snapshot()
 
@@ -319,11 +309,9 @@ def test_the_state_of_another_batch_is_refused(lost: History) -> None:
 def test_a_snapshot_whose_digests_are_not_those_on_stamps_is_a_contradiction() -> None:
     lost = next(found for seed in range(99) if (found := history(seed)).stamped[-1].batch != found.marks[-1].batch)
     mark = lost.marks[-1]
-    forged = [
-        replace(state, hot=replace(state.hot, digests=dict.fromkeys(state.hot.digests, "f" * 32)))
-        for state in lost.snapshot(mark).states
-    ]
-    lost.told = [(record.value, dict(record.headers)) for state in forged for record in encode_parts(state)]
+    state = lost.snapshot(mark).state
+    forged = replace(state, hot=replace(state.hot, digests=dict.fromkeys(state.hot.digests, "f" * 32)))
+    lost.told = [(record.value, dict(record.headers)) for record in encode_parts(forged)]
     record = encode_mark(mark)
     lost.told.append((record.value, dict(record.headers)))
     with pytest.raises(Contradiction):
@@ -332,7 +320,7 @@ def test_a_snapshot_whose_digests_are_not_those_on_stamps_is_a_contradiction() -
 
 def of_one_partition(*, stamps_ends: bool) -> History:
     """Two batches, a snapshot and two more batches. Each batch is one record."""
-    config = replace(config_of(random.Random(0)), stamps_partitions=1, shards=1)
+    config = replace(config_of(random.Random(0)), stamps_partitions=1)
     for seed in range(999):
         made = History(random.Random(seed), config)
         made.run(2)
@@ -366,7 +354,7 @@ def test_without_a_snapshot_all_is_needed_from_the_first_record_on(late: list[in
     lost = of_one_partition(stamps_ends=True)
     lost.stamps[0] += [lost.stamps[0][batch - 1] for batch in late]
     require_all("d", lost.stamps_bounds)
-    assert canonical(lost.recovery()[0].states) == canonical(lost.states)
+    assert canonical(lost.recovery()[0].result) == canonical(lost.state)
     for gone in (1, 4, len(lost.stamps[0])):
         lost.trimmed = [gone]
         with pytest.raises(StateError, match=rf"starts at offset {gone}, but recovery needs it from offset 0\."):
@@ -402,7 +390,7 @@ def test_recovery_requires_former_control_keys() -> None:
             lost.recovery(behind=mark)
     lost.former_keys = ("l" * 32,)
     made, _ = lost.recovery(behind=mark)
-    assert canonical(made.states) == canonical(lost.states)
+    assert canonical(made.result) == canonical(lost.state)
 
 
 # --- marks ------------------------------------------------------------------------------------------------------------
@@ -414,7 +402,7 @@ def test_a_mark_is_read_as_it_was_written_and_gives_its_cut(lost: History) -> No
         assert decode_mark(record.value, dict(record.headers), "d") == mark
         cut = cut_of(mark)
         assert dict(zip(cut.sources, cut.ends.tolist(), strict=True)) == mark.ends
-    part = next(encode_parts(lost.states[0]))
+    part = next(encode_parts(lost.state))
     assert decode_mark(part.value, dict(part.headers), "d") is None
 
 
@@ -454,7 +442,7 @@ def test_records_of_another_kind_or_version_are_refused(headers: dict[str, bytes
 
 def test_parts_that_no_sequencer_writes_are_refused(lost: History) -> None:
     mark = lost.marks[-1]
-    (record, *_) = encode_parts(lost.states[0])
+    (record, *_) = encode_parts(lost.state)
     headers = dict(record.headers)
     for name, odd in (("part", b"9"), ("parts", b"99999"), ("shard", b"2"), ("batch", b"x"), ("digest", b"\xff")):
         with pytest.raises(WireError, match=r"Invalid record on d\.state"):

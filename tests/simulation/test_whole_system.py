@@ -41,7 +41,7 @@ LIVE = (Case(924), Case(1024), Case(281), Case(371), Case(28))
 unconfirmed events, whose positions are higher than it expected. 281: the frontier must pass lost events. 371: the
 log is read behind a checkpoint without landmarks. 28: an expiry is read before its batch, and must still count in the
 bound on g."""
-_NEWER = ("supersedes", "live", "narrow", "divides")
+_NEWER = ("supersedes", "live", "narrow", "divides", "triggers")
 REGRESSIONS = tuple(replace(case, without=(*case.without, *_NEWER)) for case in _FOUND)
 GROUPS = [
     pytest.param((*map(Case, range(20)), *REGRESSIONS), id="20 seeds"),
@@ -75,9 +75,9 @@ def test_guarantees_hold_in_every_simulation_run(cases) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("case", [COMPACTED_BEFORE, STALE_FIRST_CUT, *LIVE], ids=lambda case: case.seed)
 def test_runs_that_failed_with_compaction_or_live_delivery(case) -> None:
-    assert not run(replace(case, without=(*case.without, "narrow", "outages", "divides"))).failure
+    assert not run(replace(case, without=(*case.without, "narrow", "outages", "divides", "triggers"))).failure
 
 
 @pytest.mark.slow
 def test_a_successor_delivers_the_late_notice_of_a_loss() -> None:
-    assert not run(Case(1059)).failure
+    assert not run(Case(1059, without=("triggers",))).failure

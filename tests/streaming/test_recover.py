@@ -20,12 +20,12 @@ from totalorder.config import Settings, make_settings
 from totalorder.errors import Contradiction, PreflightFailed, SettingsError, StateError
 from totalorder.jobs.storage.files import LocalStore
 from totalorder.kafka.kafka_python import clients as kafka_clients
+from totalorder.kafka.log import reader as kafka_log
 from totalorder.local.broker import LocalBroker
 from totalorder.sequencer.batch import Batch, Row
 from totalorder.sequencer.engine import EngineConfig, initial_state, step
-from totalorder.sequencer.shards import with_counts
 from totalorder.sequencer.snapshot import SnapshotMark, encode_mark, encode_parts
-from totalorder.sequencer.state import State, decode_cold, decode_hot
+from totalorder.sequencer.state import State, decode_cold, decode_hot, with_counts
 from totalorder.sequencer.wire.control import (
     Claim,
     Renew,
@@ -44,7 +44,7 @@ from totalorder.sequencer.wire.key_pairs import SecretKey
 from totalorder.sequencer.wire.signing import Signatures, Signer
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.sequencer.wire.stamps_codec import WireRecord, encode_stamps
-from totalorder.streaming.checkpoint.directory import RECORD, read_checkpoint, read_seeds
+from totalorder.streaming.checkpoint.directory import RECORD, read_checkpoint, read_seed
 from totalorder.streaming.checkpoint.domain_record import FIXED, DomainRecord
 from totalorder.streaming.driver import claims, log_reader
 from totalorder.streaming.driver.preflight import own_topics
@@ -77,7 +77,7 @@ class Job:
         self.sources = [Source(topic, self.ids[topic], part) for topic in topics for part in range(self._parts(topic))]
         fixed = {name: getattr(settings, name) for name in FIXED}
         self.config = EngineConfig(identity=OWNER, **fixed)
-        self.states = [initial_state(replace(self.config, shard=shard)) for shard in range(settings.shards)]
+        self.state = initial_state(self.config)
         self.starts: dict[Source, int] = {}
         """The start offsets of the partitions that do not start at 0."""
         self.signatures: Signatures | None = None
@@ -119,7 +119,14 @@ class Job:
                 Row(topic, at % 2, offset, timestamp_ms, name_of, zlib.crc32(value), topic_id=self.ids[topic])
             )
 
-    def cut(self, keys: str = "", *, number: int | None = None, looks: Sequence[Sequence[tuple[int, int]]] = ()) -> Cut:
+    def cut(
+        self,
+        keys: str = "",
+        *,
+        number: int | None = None,
+        looks: Sequence[Sequence[tuple[int, int]]] = (),
+        earlier: int = 0,
+    ) -> Cut:
         """Publishes events, and then a cut that covers every record that is not in a cut yet."""
         self.publish(keys)
         before = dict(zip(self.cuts[-1].sources, self.cuts[-1].ends.tolist(), strict=True)) if self.cuts else {}
@@ -138,31 +145,37 @@ class Job:
             looks=looks,
             topic_order=self.settings.topics,
         )
-        self._wire(self.names.cuts, self._encoder.encode(made), 0)
+        self._wire(self.names.cuts, self._encoder.encode(replace(made, earlier=earlier)), 0)
         return made
 
     def _wire(self, topic: str, record: WireRecord, partition: int) -> None:
         self._send(topic, record.value, partition, headers=list(record.headers))
 
-    def stamp(self, cut: Cut, *, answers: slice = slice(None), partitions: Sequence[int] = (0, 1)) -> list[State]:
-        """Writes the batch's output and returns the resulting states."""
-        self.time_ms += 1000
+    def stamp(
+        self,
+        cut: Cut,
+        *,
+        answers: slice = slice(None),
+        partitions: Sequence[int] = (0, 1),
+        after_ms: int = 1000,
+        version: int = 5,
+    ) -> State:
+        """Writes the batch's output and returns the resulting state."""
+        self.time_ms += after_ms
         batch = Batch.of(self.time_ms, self.rows, cut=cut.cut, topic_order=cut.topic_order)
-        results = [step(state, batch, self.starts, signatures=self.signatures) for state in self.states]
-        written = [answer for _, done in results for answer in done.answers]
-        for answer in written[answers]:
+        state, done = step(self.state, batch, self.starts, signatures=self.signatures, stamps_version=version)
+        for answer in done.answers[answers]:
             key = answer_key(answer)
             self._send(self.names.grants, encode_answer(answer), 0, key=key, timestamp_ms=self.time_ms)
-        for _, done in results:
-            for one in done.stamps:
-                for part in encode_stamps(one) if one.partition in partitions else ():
-                    self._wire(self.names.stamps, part, one.partition)
-        return [state for state, _ in results]
+        for one in done.stamps:
+            for part in encode_stamps(one) if one.partition in partitions else ():
+                self._wire(self.names.stamps, part, one.partition)
+        return state
 
     def run(self, keys: str) -> None:
         """Runs a whole batch."""
         cut = self.cut(keys)
-        self.states = self.stamp(cut)
+        self.state = self.stamp(cut)
         self.over(cut)
 
     def over(self, cut: Cut) -> None:
@@ -178,15 +191,13 @@ class Job:
 
     def tell(self, *, is_last: bool = True, keys: Sequence[str] = (), **more: object) -> SnapshotMark:
         """Writes a snapshot that was requested while idle. `is_last` means that nothing was written after it."""
-        for state in self.states:
-            for part in encode_parts(state, 500):
-                self._wire(self.names.state, part, 0)
+        for part in encode_parts(self.state, 500):
+            self._wire(self.names.state, part, 0)
         cut, ends = self.cuts[-1], tuple(self.ends_of(self.names.stamps).values())
         told: dict[str, Any] = {
             "domain": self.settings.domain,
             "incarnation": 1,
-            "batch": self.states[0].hot.batch,
-            "shards": 2,
+            "batch": self.state.hot.batch,
             "cut": cut.cut,
             "ends": dict(zip(cut.sources, cut.ends.tolist(), strict=True)),
             "starts": {},
@@ -227,7 +238,6 @@ def begun(
         topics=(new_topic("all", partitions=2, retention_ms="-1"),),  # The events are old.
         topic_by="key",
         stamps_partitions=2,
-        shards=2,
         keyframe_every=3,
         checkpoint_dir=str(tmp_path / "state"),
     )
@@ -245,50 +255,43 @@ def job(begun: Job) -> Job:
     return begun
 
 
-def recovered(settings: Settings) -> tuple[DomainRecord, list[State]]:
-    """Returns the recovered domain record and the initial states of the first batch."""
+def recovered(settings: Settings) -> tuple[DomainRecord, State]:
+    """Returns the recovered domain record and the initial state of the first batch."""
     store = LocalStore(Path(settings.checkpoint_dir))
     record = read_checkpoint(store, "here").record
     assert record is not None
-    seeds = [seed_in(data) for data in read_seeds(store, record, "here")]
-    planted = [State(hot=decode_hot(seed.hot), cold=decode_cold(seed.cold)) for seed in seeds if seed is not None]
-    states = list(map(with_counts, planted))
-    assert [(state.cold.config.shard, state.cold.config.identity) for state in states] == [
-        (0, record.identity),
-        (1, record.identity),
-    ]
-    return record, states
+    seed = seed_in(read_seed(store, record, "here"))
+    state = with_counts(State(hot=decode_hot(seed.hot), cold=decode_cold(seed.cold)))
+    assert state.cold.config.identity == record.identity
+    return record, state
 
 
-def assert_recovered(job: Job, states: list[State], end: Cut, report: Report) -> None:
-    """Checks that recovery produced `states`, resumes after `end`, and left nothing missing on the broker."""
+def assert_recovered(job: Job, state: State, end: Cut, report: Report) -> None:
+    """Checks that recovery produced `state`, resumes after `end`, and left nothing missing on the broker."""
     record, found = recovered(job.settings)
-    expected = []
-    for state in states:
-        config = replace(state.cold.config, identity=record.identity, incarnation=2)
-        expected.append(replace(state, cold=replace(state.cold, config=config)))
-    assert canonical(found) == canonical(expected)
+    config = replace(state.cold.config, identity=record.identity, incarnation=2)
+    assert canonical(found) == canonical(replace(state, cold=replace(state.cold, config=config)))
     assert record.beginning is not None
     assert (record.beginning.cut, record.incarnation) == (end.cut, report.incarnation) == (end.cut, 2)
     assert record.beginning.flat.tolist() == end.ends.tolist()
     assert claims.known(job.settings)[2].owner == record.identity
     log = read_log(job.settings)
     last = max(log.batches())
-    assert last == report.batch == states[0].hot.batch
+    assert last == report.batch == state.hot.batch
     assert set(log.batches()[last]) == {0, 1}
-    assert max(answer.g for answer in log.answers) == states[0].hot.control_g
+    assert max(answer.g for answer in log.answers) == state.hot.control_g
 
 
 def test_recovery_after_complete_batches_restores_the_state(job: Job) -> None:
     report = recover(job.settings, settle_s=SETTLE_S)
-    assert_recovered(job, job.states, job.cuts[-1], report)
+    assert_recovered(job, job.state, job.cuts[-1], report)
     assert (report.topics, report.subscriptions, report.missing_stamps) == (3, 2, 0)
 
 
 def test_cut_without_any_output_is_replanned(job: Job) -> None:
     job.subscribe("t", 1, "a")
     job.cut("abg")
-    assert_recovered(job, job.states, job.cuts[-1], recover(job.settings, settle_s=SETTLE_S))
+    assert_recovered(job, job.state, job.cuts[-1], recover(job.settings, settle_s=SETTLE_S))
 
 
 @pytest.mark.parametrize(
@@ -310,6 +313,31 @@ def test_the_last_batch_is_completed(job: Job, answers: slice, partitions: list[
     report = recover(job.settings, settle_s=SETTLE_S)
     assert (report.missing_answers, report.missing_stamps) == (3 - len(range(*answers.indices(3))), 2 - len(partitions))
     assert_recovered(job, expected, cut, report)
+
+
+def test_a_trigger_is_completed_up_to_its_last_written_batch(job: Job, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Of its six cuts, the partitions have two and four, and the grants one. The reader pauses the one that leads."""
+    monkeypatch.setattr(log_reader, "_AHEAD", 1)
+    monkeypatch.setattr(kafka_log, "_POLL_RECORDS", 1)
+    job.time_ms += 1000
+    states = []
+    for at, partitions in enumerate([(0, 1), (0, 1), (1,), (1,), (), ()]):
+        job.subscribe(f"t{at}", 1, "ag")
+        cut = job.cut("ab-g", earlier=at)
+        job.state = job.stamp(cut, answers=slice(at == 0), partitions=partitions, after_ms=0)
+        job.over(cut)
+        states.append(job.state)
+
+    report = recover(job.settings, settle_s=SETTLE_S)
+    assert (report.batch, report.missing_answers, report.missing_stamps) == (6, 3, 1)
+    assert_recovered(job, states[3], job.cuts[-3], report)
+
+
+def test_a_batch_that_was_begun_in_format_4_is_completed_in_that_format(job: Job) -> None:
+    cut = job.cut("ab-ggab")
+    expected = job.stamp(cut, partitions=[1], version=4)
+    assert_recovered(job, expected, cut, recover(job.settings, settle_s=SETTLE_S))
+    assert {one.version for one in read_log(job.settings).batches()[3].values()} == {4}
 
 
 @pytest.mark.long
@@ -351,10 +379,10 @@ def test_topics_that_have_left_are_not_read_again(job: Job) -> None:
     del job.sources[1:]
     job.request(b"junk")
     cut = job.cut()
-    job.states = job.stamp(cut)
+    job.state = job.stamp(cut)
     job.over(cut)
     recover(job.settings, settle_s=SETTLE_S)
-    record, (state, _) = recovered(job.settings)
+    record, state = recovered(job.settings)
     assert [(found.name, found.topic_id, found.state) for found in record.topics] == [
         (topic, source.topic_id, "gone"),
         (topic, "former", "retired"),
@@ -414,7 +442,7 @@ def test_history_before_a_snapshot_is_not_needed(job: Job) -> None:
     job.tell(is_last=False)
     job.run("bag")
     report = recover(job.settings, settle_s=SETTLE_S)
-    assert_recovered(job, job.states, job.cuts[-1], report)
+    assert_recovered(job, job.state, job.cuts[-1], report)
     assert report.snapshot == report.batch - 1
 
 
@@ -435,7 +463,7 @@ def test_a_trimmed_control_topic_still_allows_recoveries(job: Job) -> None:
         assert trim_control(job.settings, before_ms=later_ms, check=check) == Trim(before=0, after=4, end=8)
     assert trim_control(job.settings, before_ms=later_ms) == Trim(before=4, after=4, end=8)
     assert claims.known(job.settings)[1].owner == OWNER
-    assert_recovered(job, job.states, job.cuts[-1], recover(job.settings, settle_s=SETTLE_S))
+    assert_recovered(job, job.state, job.cuts[-1], recover(job.settings, settle_s=SETTLE_S))
     with pytest.raises(StateError, match="no snapshot of incarnation 2"):
         trim_control(job.settings, before_ms=later_ms)
 
@@ -443,10 +471,7 @@ def test_a_trimmed_control_topic_still_allows_recoveries(job: Job) -> None:
 def test_trimming_keeps_the_owner_of_a_later_incarnation(job: Job) -> None:
     for incarnation, owner in ((2, "second"), (2, "second"), (1, OWNER), (4, "stray")):
         job.request(encode_claim(Claim(incarnation=incarnation, owner=owner)))
-    job.states = [
-        replace(state, cold=replace(state.cold, config=replace(state.cold.config, incarnation=2)))
-        for state in job.states
-    ]
+    job.state = replace(job.state, cold=replace(job.state.cold, config=replace(job.config, incarnation=2)))
     job.run("ab")
     job.tell(incarnation=2)
     assert trim_control(job.settings, before_ms=2**62).after == 5
@@ -472,7 +497,7 @@ def test_a_domain_that_slept_longer_than_stamps_are_kept_is_recovered_from_its_s
     report = recover(job.settings, settle_s=SETTLE_S)
     assert (report.snapshot, report.batch, report.missing_stamps) == (2, 2, 0)
     record, found = recovered(job.settings)
-    assert [state.hot.g for state in found] == [state.hot.g for state in job.states]
+    assert found.hot.g == job.state.hot.g
     assert record.beginning is not None
     assert record.beginning.flat.tolist() == job.cuts[-1].ends.tolist()
     assert record.orders == (job.settings.topics,)
@@ -496,7 +521,7 @@ def test_stale_duplicates_after_a_snapshot_do_not_affect_recovery(job: Job) -> N
             job._send(job.names.stamps, record.value, record.partition, headers=record.headers)
     report = recover(job.settings, settle_s=SETTLE_S)
     assert (report.snapshot, report.batch, report.missing_stamps) == (2, 2, 0)
-    assert_recovered(job, job.states, job.cuts[-1], report)
+    assert_recovered(job, job.state, job.cuts[-1], report)
 
 
 def test_an_older_snapshot_stands_in_for_one_that_is_of_no_use(job: Job) -> None:
@@ -504,18 +529,17 @@ def test_an_older_snapshot_stands_in_for_one_that_is_of_no_use(job: Job) -> None
     job.expire()
     job.run("bag")
     told: list[str] = []
-    states = job.states
-    job.states = [replace(one, hot=replace(one.hot, g=one.hot.g + 1)) for one in states]
+    state = job.state
+    job.state = replace(state, hot=replace(state.hot, g=state.hot.g + 1))
     job.tell()
-    forged = [dict.fromkeys(one.hot.digests, "f" * 32) for one in states]
-    job.states = [replace(one, hot=replace(one.hot, digests=those)) for one, those in zip(states, forged, strict=True)]
+    job.state = replace(state, hot=replace(state.hot, digests=dict.fromkeys(state.hot.digests, "f" * 32)))
     job.tell()
     job._send(job.names.state, b"{}", 0, headers=[("kind", b"mark"), ("version", b"1")])
-    job.states = states
+    job.state = state
     report = recover(job.settings, settle_s=SETTLE_S, say=told.append)
     assert report.snapshot == 2
     assert len([text for text in told if "skipping the snapshot of batch 3" in text]) == 2
-    assert_recovered(job, states, job.cuts[-1], report)
+    assert_recovered(job, state, job.cuts[-1], report)
 
 
 def test_only_the_newest_snapshot_marks_are_kept_in_memory(job: Job) -> None:
@@ -536,7 +560,7 @@ def test_a_domain_of_before_snapshots_is_recovered_from_its_first_batch(job: Job
     wait_until(lambda: job.names.state not in job._admin.list_topics(), "the topic is deleted")
     report = recover(job.settings, settle_s=SETTLE_S)
     assert report.snapshot == 0
-    assert_recovered(job, job.states, job.cuts[-1], report)
+    assert_recovered(job, job.state, job.cuts[-1], report)
 
 
 def test_start_offsets_come_from_the_first_cut(begun: Job, kafka_admin: KafkaAdminClient) -> None:
@@ -557,7 +581,7 @@ def test_start_offsets_come_from_the_first_cut(begun: Job, kafka_admin: KafkaAdm
     assert report.snapshot == 0
     assert sorted(begun.starts.values()) == [2, 3]
     assert recovered(begun.settings)[0].starts == begun.starts
-    assert_recovered(begun, begun.states, begun.cuts[-1], report)
+    assert_recovered(begun, begun.state, begun.cuts[-1], report)
 
 
 def test_recovery_without_the_first_cut_is_refused(job: Job, kafka_admin: KafkaAdminClient) -> None:
@@ -609,7 +633,7 @@ def test_a_checkpoint_at_a_uri_is_written_through_spark(job: Job, tmp_path: Path
         settings = job.settings
         command = [str(Path(sys.executable).with_name("totalorder")), "recover", "--checkpoint-dir", uri]
         command += ["--domain", settings.domain, "--bootstrap-servers", settings.bootstrap_servers]
-        command += ["--topics", settings.topics[0], "--topic-by", "key", "--keyframe-every", "3", "--shards", "2"]
+        command += ["--topics", settings.topics[0], "--topic-by", "key", "--keyframe-every", "3"]
         command += ["--stamps-partitions", "2", "--master", "local[1]"]
         return subprocess.run(command, capture_output=True, text=True, timeout=250, check=False)
 
@@ -620,8 +644,7 @@ def test_a_checkpoint_at_a_uri_is_written_through_spark(job: Job, tmp_path: Path
     made = recovering((tmp_path / "state").as_uri())
     assert made.returncode == 0, made.stderr
     assert f"Recovered into {(tmp_path / 'state').as_uri()}, as incarnation 2" in made.stdout
-    _, states = recovered(job.settings)
-    assert [state.hot.g for state in states] == [state.hot.g for state in job.states]
+    assert recovered(job.settings)[1].hot.g == job.state.hot.g
     again = recovering((tmp_path / "state").as_uri())
     assert again.returncode == 1
     assert "already has a checkpoint" in again.stderr
@@ -638,14 +661,14 @@ def test_output_of_a_second_writer_is_refused(job: Job) -> None:
 
 def test_damaged_or_missing_initial_state_is_refused(job: Job) -> None:
     recover(job.settings, settle_s=SETTLE_S)
-    seed = Path(job.settings.checkpoint_dir) / "seed-1"
+    seed = Path(job.settings.checkpoint_dir) / "seed-0"
     text = seed.read_text()
     for damaged in (text[:-4], "?" + text[1:], random.Random(1).choice("AB") + text[1:] + "AAAA"):
         seed.write_text(damaged)
-        with pytest.raises(StateError, match=r"is damaged: .*/seed-1"):
+        with pytest.raises(StateError, match=r"is damaged: .*/seed-0"):
             recovered(job.settings)
     seed.unlink()
-    with pytest.raises(StateError, match=r"is missing: .*/seed-1"):
+    with pytest.raises(StateError, match=r"is missing: .*/seed-0"):
         recovered(job.settings)
 
 
@@ -660,16 +683,15 @@ def with_more(job: Job, **more: object) -> Settings:
 def test_reshard_completes_the_last_batch_before_splitting(job: Job, tmp_path: Path, has_snapshot: bool) -> None:
     if has_snapshot:
         job.tell()
-    digests = {at: one for state in job.stamp(job.cut("ab"), partitions=[1]) for at, one in state.hot.digests.items()}
+    digests = job.stamp(job.cut("ab"), partitions=[1]).hot.digests
     assert reshard(with_more(job), settle_s=SETTLE_S).missing_stamps == 1
     assert [end for _, end in sorted(job.ends_of(job.names.stamps).items())] == [3, 3, 0, 0, 0, 0]
     assert len(job.ends_of(job.names.positions)) == 2, "ids keep their partitions"
     again = with_more(job, checkpoint_dir=str(tmp_path / "again"))
     reshard(again, settle_s=SETTLE_S)  # As if the first run was killed before it wrote its checkpoint.
-    for record, states in (recovered(job.settings), recovered(again)):
+    for record, state in (recovered(job.settings), recovered(again)):
         assert record.fixed["stamps_partitions"] == 6
-        found = {at: one for state in states for at, one in state.hot.digests.items()}
-        assert found == {at: digests[at % 2] for at in range(6)}
+        assert state.hot.digests == {at: digests[at % 2] for at in range(6)}
 
 
 def test_a_reshard_that_is_refused_or_only_checked_leaves_the_old_checkpoint_its_domain(job: Job) -> None:
@@ -686,12 +708,11 @@ def test_a_reshard_that_is_refused_or_only_checked_leaves_the_old_checkpoint_its
 @pytest.mark.parametrize(
     ("words", "code", "said"),
     [
-        ("reshard --stamps-partitions 4", 2, "needs explicit values"),
-        ("reshard --stamps-partitions 2 --shards 1 --check", 0, "The domain's 2 stamps partitions stay"),
-        ("reshard --shards 1", 2, "needs explicit values"),
+        ("reshard --stamps-partitions 2 --check", 0, "The domain's 2 stamps partitions stay"),
+        ("reshard", 2, "needs the new number of stamps partitions"),
         ("recover --stamps-partitions 4", 1, "stamps has 2 and must have 4"),
         (
-            "reshard --stamps-partitions 4 --shards 3 --check",
+            "reshard --stamps-partitions 4 --check",
             0,
             "The domain's 2 stamps partitions would be split into 4",
         ),
@@ -719,7 +740,7 @@ def test_tenant_request_from_before_its_key_was_added_stays_refused(begun: Job, 
     begun.run("a")
     (file := tmp_path / "keys").write_text("\n".join(keys))
     report = recover(begun.settings.model_copy(update={"control_key_file": str(file)}), settle_s=SETTLE_S)
-    assert_recovered(begun, begun.states, begun.cuts[-1], report)
+    assert_recovered(begun, begun.state, begun.cuts[-1], report)
 
 
 @pytest.mark.long
@@ -734,15 +755,15 @@ def test_former_key_verifies_only_requests_that_were_already_answered(begun: Job
         (tmp_path / id_).write_text(key)
         if key == old:
             begun.run("a")
-    states = begun.stamp(begun.cut("a"), answers=slice(0))
+    state = begun.stamp(begun.cut("a"), answers=slice(0))
     flags = ["--domain", settings.domain, "--bootstrap-servers", settings.bootstrap_servers, "--topic-by", "key"]
     flags += ["--topics", settings.topics[0], "--keyframe-every", "3", "--checkpoint-dir", settings.checkpoint_dir]
-    flags += ["--shards", "2", "--stamps-partitions", "2", "--control-key-file", str(tmp_path / "late")]
+    flags += ["--stamps-partitions", "2", "--control-key-file", str(tmp_path / "late")]
     with pytest.raises(SystemExit) as ended:
         main([command, *flags, "--former-key-file", str(tmp_path / "early")])
     assert not ended.value.code
-    subscriptions = recovered(settings)[1][0].cold.subscriptions
-    assert subscriptions == states[0].cold.subscriptions
+    subscriptions = recovered(settings)[1].cold.subscriptions
+    assert subscriptions == state.cold.subscriptions
     assert {"early", "late"} & subscriptions.keys() == {"early"}
 
 

@@ -242,7 +242,9 @@ class Bounds:
             if (end := transport.end_offsets([at])[at]) > self._grants_end:
                 begin, self._heard_s = max(self._grants_end, transport.beginning_offsets([at])[at]), time.monotonic()
                 records = read_range(transport, at, begin, end, lambda found: self._polled(found, bool(found)))
-                self._answers |= {one.key: decode_answer(one.value) for one in records if one.value is not None}
+                for key, answer in ((one.key, decode_answer(one.value)) for one in records if one.value is not None):
+                    if answer.g >= self._answers.get(key, answer).g:  # A replay writes earlier responses again.
+                        self._answers[key] = answer
                 self._grants_end = end
             if not needed_g or any(one.g >= needed_g for one in self._answers.values()):
                 return list(self._answers.values())

@@ -4,6 +4,7 @@ import contextlib
 import json
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
+from itertools import pairwise
 
 import numpy as np
 import pyarrow as pa
@@ -12,7 +13,16 @@ from builders.cuts import runs
 from hypothesis import given, settings, strategies as st
 
 from totalorder.errors import Contradiction, EventsLost, LimitExceeded, WireError
-from totalorder.sequencer.wire.cuts import KEY_EVERY, Cut, CutEncoder, CutsAssembler, SlicePart, encode_cut
+from totalorder.sequencer.wire.cuts import (
+    KEY_EVERY,
+    Cut,
+    CutEncoder,
+    CutsAssembler,
+    SlicePart,
+    encode_cut,
+    stamped_offsets,
+    start_of_newest_trigger,
+)
 from totalorder.sequencer.wire.limits import MAX_CUT_ADVANCES, MAX_CUT_SLICES
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.stamps import Source
@@ -295,6 +305,66 @@ def test_delta_cuts_based_on_cuts_before_the_first_key_cut_are_skipped() -> None
     same(read(assembler, delta(ONE), delta(TWO), key(THREE), delta(OTHER_THREE), delta(TWO)), [THREE])
 
 
+# --- triggers of several cuts -----------------------------------------------------------------------------------------
+
+
+def trigger(first: int, *offsets: int) -> list[Cut]:
+    """Returns the cuts between consecutive offsets."""
+    bounds = enumerate(pairwise(offsets))
+    return [replace(cut(first + at, [begin], [end]), earlier=at) for at, (begin, end) in bounds]
+
+
+def published(cuts: Sequence[Cut]) -> list[WireRecord]:
+    """Returns the records of a new process."""
+    return list(map(CutEncoder().encode, cuts))
+
+
+LARGE, NEXT = trigger(2, 4, 5, 6, 7, 8), trigger(6, 8, 9)
+
+
+def test_a_replayed_trigger_is_dropped() -> None:
+    assembler = CutsAssembler(domain="d")
+    same(read(assembler, *published([ONE, *LARGE]), *published(LARGE[:2])), [ONE, *LARGE])
+    assert [(one.cut, one.earlier) for one in assembler.trigger] == [(2, 0), (3, 1), (4, 2), (5, 3)]
+    same(read(assembler, *published([*LARGE, *NEXT]), *published(LARGE)), NEXT)
+
+
+@pytest.mark.parametrize("kept", [0, 2])
+@pytest.mark.parametrize("incarnation", [1, 2])
+def test_a_trigger_that_is_planned_again_revokes_its_later_cuts(kept: int, incarnation: int) -> None:
+    assembler = CutsAssembler(domain="d")
+    read(assembler, *published([ONE, *LARGE]))
+    again = [
+        replace(cut(2 + kept + at, [begin], [end]), incarnation=incarnation)
+        for at, (begin, end) in enumerate([(4 + kept, 20), (20, 21)])
+    ]
+    first, second = published(again)
+    same(read(assembler, first), again[:1])
+    same(assembler.trigger, again[:1])
+    same(read(assembler, second, *published(LARGE)), again[1:])
+
+
+def test_the_next_cut_restores_a_trigger_that_a_stale_version_has_replaced() -> None:
+    assembler = CutsAssembler(domain="d")
+    read(assembler, *published([ONE, *LARGE]), key(OTHER_TWO))
+    assert [len(cuts) for cuts in assembler.trigger_versions()] == [1, 4]
+    same(read(assembler, delta(*NEXT)), [*LARGE, *NEXT])
+
+
+def test_reading_that_started_in_a_stale_trigger_restarts() -> None:
+    later = cut(9, [30], [31])
+    same(read(CutsAssembler(domain="d"), *published(LARGE), key(later)), [*LARGE, later])
+
+
+def test_offsets_are_stamped_up_to_the_cut_of_the_newest_batch() -> None:
+    assert [stamped_offsets(LARGE, number)[A] for number in (0, 1, 2, 4, 5)] == [4, 4, 5, 7, 8]
+
+
+def test_decoding_starts_at_a_key_cut_that_precedes_the_whole_newest_trigger() -> None:
+    records = [key(ONE), key(LARGE[0]), delta(LARGE[1]), key(LARGE[2]), delta(LARGE[3])]
+    assert [start_of_newest_trigger(list(map(headers, records)), cuts_before=count) for count in (0, 1)] == [1, 0]
+
+
 # --- invalid records --------------------------------------------------------------------------------------------------
 
 
@@ -331,6 +401,8 @@ def test_cut_that_does_not_continue_the_known_cut_is_refused() -> None:
         ({"version": b"3"}, "version b'3', but this release reads 1 and 2"),
         ({"version": b"2"}, "Cannot read a record on the cuts topic"),
         ({"cut": b"x"}, "cut headers are missing or malformed"),
+        ({"earlier": b"x"}, "cut headers are missing or malformed"),
+        ({"earlier": b"1"}, "earlier cuts in the trigger is out of range"),
         ({"cut": None}, "cut headers are missing or malformed"),
         ({"incarnation": None}, "cut headers are missing or malformed"),
         ({"cut": b"2"}, "its content is cut 1 of d"),

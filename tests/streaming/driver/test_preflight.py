@@ -9,6 +9,7 @@ from totalorder.config import DAY_MS, Settings, make_settings
 from totalorder.errors import PreflightFailed, StateError
 from totalorder.jobs.topics.facts import TopicFacts
 from totalorder.jobs.topics.output_tail import OutputTail, Tail
+from totalorder.sequencer.wire.control import Renewed
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.streaming.checkpoint.directory import CheckpointFacts
 from totalorder.streaming.checkpoint.domain_record import DomainRecord, EventTopic, RecoveryPoint
@@ -67,6 +68,7 @@ def begun(given: Settings, **more: object) -> CheckpointFacts:
         next_offsets={**READ, CONTROL: 0},
         planned_offsets=dict.fromkeys(SOURCES, 7),
         planned_ms=1004,
+        planned_cut=4,
     )
     return replace(facts, **more)  # type: ignore[arg-type]
 
@@ -204,7 +206,7 @@ def test_a_checkpoint_of_another_domain_is_refused() -> None:
 
 @pytest.mark.parametrize(
     ("name", "value"),
-    [("shards", 2), ("min_subscriptions", 2), ("topic_by", "key"), ("keyframe_every", 7), ("stamps_partitions", 8)],
+    [("min_subscriptions", 2), ("topic_by", "key"), ("keyframe_every", 7), ("stamps_partitions", 8)],
 )
 def test_fixed_settings(name: str, value: object) -> None:
     was = settings()
@@ -392,7 +394,7 @@ def test_sparks_part_of_the_checkpoint_is_missing(batch: int) -> None:
 
 def recovered(given: Settings, batch: int, **more: object) -> CheckpointFacts:
     """Returns a checkpoint that was recovered after `batch` and continues at offset 5."""
-    checkpoint = begun(given, **more)
+    checkpoint = begun(given, planned_cut=13, **more)
     assert checkpoint.record is not None
     begin = BatchEnd(cut=9, order=0, ends={0: (5,), 1: (5,), 2: (5, 5)})
     record = replace(checkpoint.record, recovered=RecoveryPoint(batch=batch, begin=begin, seeds=("x",)))
@@ -411,8 +413,10 @@ def test_recovered_checkpoint_must_start_after_the_last_stamped_batch() -> None:
 
 
 PLANNED: dict[str, object] = {"next_offsets": READ}
-COMMITTED: dict[str, object] = {**PLANNED, "planned": 2, "planned_offsets": READ, "planned_ms": 1003}
+COMMITTED: dict[str, object] = {**PLANNED, "planned": 2, "planned_cut": 3, "planned_offsets": READ, "planned_ms": 1003}
 """The checkpoint with and without an unfinished batch. Its batch numbers are one lower than those of the stamps."""
+LARGE: dict[str, object] = {**PLANNED, "planned_cut": 67, "planned_ms": 1067}
+"""The unfinished trigger has 64 cuts."""
 
 
 @pytest.mark.parametrize(
@@ -427,6 +431,8 @@ COMMITTED: dict[str, object] = {**PLANNED, "planned": 2, "planned_offsets": READ
         (PLANNED, wrote(4, read=7)),
         (PLANNED, wrote(4, read=7, answered=(4, 6))),
         (PLANNED, wrote(4, read=5, answered=(4, 6))),  # The batch has only control records.
+        (LARGE, wrote(67, read=7)),
+        (LARGE, wrote(3, read=5, answered=(67, 6))),
     ],
 )
 def test_output_of_planned_batches_is_accepted(checkpoint: dict[str, object], written: OutputTail) -> None:
@@ -443,6 +449,7 @@ def test_output_of_planned_batches_is_accepted(checkpoint: dict[str, object], wr
         (COMMITTED, wrote(3, read=5, answered=(3, 5))),
         (COMMITTED, wrote(3, read=5, answered=(4, 5))),  # Only the responses of the lost batch were written.
         (PLANNED, wrote(5, read=7)),
+        (LARGE, wrote(68, read=7)),
         (PLANNED, wrote(4, read=8)),
         (PLANNED, wrote(4, read=5, answered=(4, 7))),
         (PLANNED, wrote(0, answered=(4, 7))),
@@ -456,11 +463,17 @@ def test_checkpoint_older_than_the_output_is_refused(checkpoint: dict[str, objec
     assert "/ckpt ends before it. It is an old copy" in said
 
 
-@pytest.mark.parametrize("written", [wrote(4, read=6), wrote(4, read=5, answered=(4, 5))])
+GRANTS_AHEAD = replace(
+    wrote(4, read=5, answered=(5, 6)),
+    answers=(Renewed(id="s", generation=1, nonce="n", g=9, offset=5, expires_ms=1, batch=4, incarnation=1),),
+)
+
+
+@pytest.mark.parametrize("written", [wrote(4, read=6), wrote(4, read=5, answered=(4, 5)), GRANTS_AHEAD])
 def test_checkpoint_that_would_replay_a_batch_with_another_time_is_refused(written: OutputTail) -> None:
     """This happens with an old copy of the checkpoint that has been started once."""
     given = settings()
-    checkpoint = begun(given, next_offsets=READ, planned_ms=2000)
+    checkpoint = begun(given, next_offsets=READ, planned_ms=2000, planned_cut=5)
     said = problems(given, {**own(given, latest=9), **events()}, checkpoint, written)
     assert "batch 4 has time 1004 on d.stamps, but /ckpt would replay it with time 2000" in said
 

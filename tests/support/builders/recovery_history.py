@@ -1,12 +1,11 @@
-"""Random domain histories as a killed job leaves them in Kafka, together with the job's states."""
+"""Random domain histories as a killed job leaves them in Kafka, together with the job's state."""
 
 import random
 from collections import Counter
-from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 
 from totalorder.sequencer.batch import Batch, Row
-from totalorder.sequencer.engine import Effects, EngineConfig, initial_state, step
+from totalorder.sequencer.engine import EngineConfig, initial_state, step
 from totalorder.sequencer.recovery import ControlLog, Keys, Recovery, StampsLog, Verdicts
 from totalorder.sequencer.snapshot import (
     Snapshot,
@@ -41,12 +40,10 @@ KAFKA_TOPICS = [f"k{number}" for number in range(4)]
 
 def config_of(rng: random.Random) -> EngineConfig:
     """Return random fixed settings of a domain that routes events by key."""
-    partitions = rng.randint(1, 4)
     return EngineConfig(
         domain="d",
         identity="lost",
-        stamps_partitions=partitions,
-        shards=rng.randint(1, partitions),
+        stamps_partitions=rng.randint(1, 4),
         min_subscriptions=rng.choice([1, 1, 2]),
         topic_by="key",
         keyframe_every=rng.choice([1, 3, 64]),
@@ -76,7 +73,8 @@ class History:
     """How many records retention has removed, by stamps partition."""
     late: tuple[int, ...] = ()
     """The end offsets of stamps at the time of the last stale duplicate."""
-    states: list[State] = field(default_factory=list)
+    state: State = field(init=False)
+    stamps_version: int = 5
     starts: dict[Source, int] = field(default_factory=dict)
     time_ms: int = 10**6
     cut: int = 0
@@ -92,10 +90,7 @@ class History:
         self.ids = {name: f"{name}-1" for name in KAFKA_TOPICS}
         self.starts = {Source("k0", "k0-1", 0): 5}
         self.offsets["k0", "k0-1", 0] = 5
-        self.states = [initial_state(self._of_shard(shard)) for shard in range(self.config.shards)]
-
-    def _of_shard(self, shard: int) -> EngineConfig:
-        return replace(self.config, shard=shard)
+        self.state = initial_state(self.config)
 
     def run(self, batches: int) -> None:
         """Process this many cuts completely."""
@@ -186,21 +181,18 @@ class History:
         where = {"topic": name, "topic_id": self.ids[name]}
         return self._encoded(Skip(id="job", nonce="n", **where, partition=partition, begin=begin, end=end))
 
-    def results(self, batch: Batch) -> list[tuple[State, Effects]]:
-        """Return the engine's result for each shard."""
-        return [step(state, batch, self.starts, signatures=self.signatures) for state in self.states]
-
     def write(self, batch: Batch, crash_after: int | None) -> int:
         """Write the batch's output, or only `crash_after` records of it, and return the full record count.
 
         The responses and each stamps partition keep their order.
         """
-        results = self.results(batch)
-        streams: list[list[tuple[int, Answer | Record]]] = [[(-1, one) for _, done in results for one in done.answers]]
-        for _, done in results:
-            for one in done.stamps:
-                parts = encode_stamps(one, self.rng.choice([400, 600_000]))
-                streams.append([(one.partition, (part.value, dict(part.headers))) for part in parts])
+        state, done = step(
+            self.state, batch, self.starts, signatures=self.signatures, stamps_version=self.stamps_version
+        )
+        streams: list[list[tuple[int, Answer | Record]]] = [[(-1, one) for one in done.answers]]
+        for one in done.stamps:
+            parts = encode_stamps(one, self.rng.choice([450, 600_000]))
+            streams.append([(one.partition, (part.value, dict(part.headers))) for part in parts])
         size, written = sum(map(len, streams)), 0
         while any(streams) and written != crash_after:
             at, record = self.rng.choice([stream for stream in streams if stream]).pop(0)
@@ -210,26 +202,23 @@ class History:
             else:
                 self.stamps[at].append(record)  # type: ignore[arg-type]
         if crash_after is None:
-            self.states = [state for state, _ in results]
-            self.stamped += [one for _, done in results for one in done.stamps]
+            self.state = state
+            self.stamped += done.stamps
         return size
 
     def run_and_tell(self, batches: int) -> None:
         """Process this many cuts, possibly none. Write a snapshot after the last one if there has been a batch."""
         begins = self.stamps_ends
         self.run(batches)
-        if not self.states[0].hot.batch:
+        if not self.state.hot.batch:
             return
-        streams = [list(encode_parts(state, self.rng.choice([100, 600_000]))) for state in self.states]
-        while any(streams):
-            wire = self.rng.choice([stream for stream in streams if stream]).pop(0)
+        for wire in encode_parts(self.state, self.rng.choice([100, 600_000])):
             self.told += [(wire.value, dict(wire.headers))] * self.rng.choice([1, 1, 2])
         control = Source("d.control", "id-c", 0)
         mark = SnapshotMark(
             domain=self.config.domain,
-            incarnation=self.states[0].cold.config.incarnation,
-            batch=self.states[0].hot.batch,
-            shards=self.config.shards,
+            incarnation=self.state.cold.config.incarnation,
+            batch=self.state.hot.batch,
             cut=self.cut,
             ends={**{Source(*at): offset for at, offset in self.offsets.items()}, control: self.handed_over},
             starts=self.starts,
@@ -251,7 +240,7 @@ class History:
         for partition in rng.sample(range(len(self.stamps)), rng.randint(1, len(self.stamps))):
             for one in self.stamped:
                 if one.batch in again and one.partition == partition:
-                    parts = list(encode_stamps(one, rng.choice([400, 600_000])))
+                    parts = list(encode_stamps(one, rng.choice([450, 600_000])))
                     for part in parts[: len(parts) - rng.choice([0, 0, 0, 1])]:
                         self.stamps[partition].append((part.value, dict(part.headers)))
 
@@ -312,17 +301,14 @@ class History:
         return assembler.snapshot()
 
 
-def canonical(states: Sequence[State]) -> list[tuple[bytes, bytes, object]]:
-    """Serialize the states so that equal states compare equal.
+def canonical(state: State) -> tuple[bytes, bytes, object]:
+    """Serialize a state so that equal states compare equal.
 
     The ranks of topics that were added and retired in one batch are omitted, because nothing depends on them.
     """
-    found: list[tuple[bytes, bytes, object]] = []
-    for state in states:
-        cold = state.cold
-        names = [topic for rank, topic in enumerate(cold.kafka_topics) if rank not in cold.retired]
-        retired = {cold.kafka_topics[rank]: lost for rank, lost in cold.retired.items()}
-        sources = [(*cold.kafka_topics[rank], partition) for rank, partition in cold.sources]
-        plain = replace(cold, kafka_topics=(), retired={}, sources=())
-        found.append((encode_hot(state.hot), encode_cold(plain), (names, sorted(retired.items()), sources)))
-    return found
+    cold = state.cold
+    names = [topic for rank, topic in enumerate(cold.kafka_topics) if rank not in cold.retired]
+    retired = {cold.kafka_topics[rank]: lost for rank, lost in cold.retired.items()}
+    sources = [(*cold.kafka_topics[rank], partition) for rank, partition in cold.sources]
+    plain = replace(cold, kafka_topics=(), retired={}, sources=())
+    return encode_hot(state.hot), encode_cold(plain), (names, sorted(retired.items()), sources)

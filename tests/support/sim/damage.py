@@ -104,7 +104,7 @@ class DamagedDomain(LiveSimulation):
         job = self.sequencer
         cut = Cut(len(job.batches) + 1, job.time_ms, (), [self._records(ends)], dict(job.offsets), [], (0,))
         job.offsets |= ends | (skipped or {})
-        job.planned = replace(cut, ends=[dict(job.offsets)])
+        job.planned = [replace(cut, ends=[dict(job.offsets)])]
         job.run()
 
     def _send(self, request):

@@ -40,7 +40,7 @@ class RestorableDomain(LiveSimulation):
         vars(self.sequencer).update(sequencer, time_ms=time_ms + 60_000)
         self.sequencer.restart()
         if recovers:
-            assert recover(self.sequencer, 1)
+            assert recover(self.sequencer)
 
     def _copy(self, state):
         records = (record for log in self.kafka.history.values() for record in log)
@@ -139,7 +139,7 @@ class RestoreRun:
                 case 1:
                     sequencer.write_late()
                 case 2:
-                    recover(sequencer, 1)
+                    recover(sequencer)
 
             consumer = rng.choice(self.consumers)
             self._advance(consumer, rng.choice([2, 1_000]))

@@ -64,6 +64,11 @@ def identity_of(incarnation: int) -> str:
     return "simulated" if incarnation == 1 else f"recovered-{incarnation}"
 
 
+def _asked_at(results: Sequence[tuple[State, Effects]]) -> int | None:
+    """The control offset of a trigger's last request for a snapshot."""
+    return max((effects.asked_at for _, effects in results if effects.asked_at is not None), default=None)
+
+
 def _ends_elsewhere(cut: Cut, other: Cut) -> bool:
     """Whether the two end at different offsets of a partition that both have."""
     ends = cut.ends[-1]
@@ -72,10 +77,10 @@ def _ends_elsewhere(cut: Cut, other: Cut) -> bool:
 
 @dataclass
 class SimSequencer(SimJob):
-    """The simulated job. `look` appends an offset sample to the slice log, and `run` processes a batch.
+    """The simulated job. `look` appends an offset sample to the slice log, and `run` processes a trigger.
 
-    A batch that crashed is repeated. A batch takes whole slices of the log. If a single backlog is too large, the batch
-    takes part of it and the next batch starts with the rest.
+    A trigger that crashed is repeated. Each of its batches takes whole slices of the log. If a single backlog is too
+    large, the batch takes part of it and the next batch starts with the rest.
     """
 
     domain: Domain
@@ -97,8 +102,8 @@ class SimSequencer(SimJob):
     """All responses that changed a subscription, even if the grants topic no longer has them."""
     ids: dict[str, str] = field(default_factory=dict)
     """Kafka's ids of the event topics that are read."""
-    planned: Cut | None = None
-    """The write-ahead log: an unfinished batch is rerun with the same cut."""
+    planned: list[Cut] | None = None
+    """The write-ahead log: an unfinished trigger is rerun with the same cuts."""
     answered: list[Answer] = field(default_factory=list)
     """All responses of completed batches, in order."""
     recuts: bool = False
@@ -114,7 +119,7 @@ class SimSequencer(SimJob):
     records_losses: bool = False
     """Whether the job records such a loss and continues. Otherwise it stalls."""
     former: list[list[list[Write]]] = field(default_factory=list)
-    """The output streams of recent batches, from which a replaced job writes stale duplicates."""
+    """The output streams of recent triggers, from which a replaced job writes stale duplicates."""
     snapshot_recoveries: int = 0
     """The number of recoveries that started from a snapshot."""
     published: dict[int, dict[Source, int]] = field(default_factory=dict)
@@ -130,11 +135,11 @@ class SimSequencer(SimJob):
         self._queued: tuple[Source, ...] = ()
         self._next_slice = 0
         self._read_keys()
-        self._published: Cut | None = None
+        self._published: list[Cut] | None = None
         self._late_cuts: list[tuple[Cut, WireRecord]] = []
         """The cuts of processes that crashed before writing them to the write-ahead log."""
         self.snapshots = Snapshots(self)
-        self.go_on_with(self.states)
+        self.go_on_with(self.state)
 
     def _read_keys(self) -> None:
         keys = self.domain.keys
@@ -148,10 +153,10 @@ class SimSequencer(SimJob):
         self._read_keys()
         self.restart()
 
-    def go_on_with(self, states: Sequence[State]) -> None:
-        """Replace the shards' states, both in memory and in the checkpoint."""
-        self.states = list(states)
-        self._saved = [(encode_hot(state.hot), encode_cold(state.cold)) for state in states]
+    def go_on_with(self, state: State) -> None:
+        """Replace the state, both in memory and in the checkpoint."""
+        self.state = state
+        self._saved = encode_hot(state.hot), encode_cold(state.cold)
 
     def restart(self) -> None:
         """Start a new process from the saved state."""
@@ -159,7 +164,8 @@ class SimSequencer(SimJob):
         self._encoder, self._published = CutEncoder(key_every=KEY_EVERY), None
         self.snapshots.restart()
         if self.saves:
-            self.states = [State(hot=decode_hot(hot), cold=decode_cold(cold)) for hot, cold in self._saved]
+            hot, cold = self._saved
+            self.state = State(hot=decode_hot(hot), cold=decode_cold(cold))
 
     def write_late(self) -> None:
         """Write part of an earlier batch again, as a replaced job may."""
@@ -215,32 +221,46 @@ class SimSequencer(SimJob):
         self._next_slice = end
         return self._queue.pending()
 
-    def stray(self, limit: int) -> None:
-        """Plan a batch and crash before it reaches the write-ahead log. Its cut is published now or later."""
+    def stray(self, limit: int, *, cuts: int = 1) -> None:
+        """Plan a trigger that never runs.
+
+        The job crashes before a single cut reaches the write-ahead log, and that cut is published now or later. Several
+        cuts are logged and published, and then discarded, as after a loss.
+        """
         if self.planned is not None:
             return
         self.look()
         offsets = dict(self.offsets)
-        cut = self._plan(limit)
+        planned = self._plan_trigger(limit, cuts)
         self.offsets = offsets
-        if cut is not None:
-            record = self._encoded(cut)
-            if self.late_cuts and len(self._late_cuts) < MAX_LATE_CUTS and self.rng.random() < 0.5:
-                self._late_cuts.append((cut, record))
-            else:
-                self._send_cut(record)
-            self.restart()
+        if planned is None:
+            return
 
-    def _publish(self, cut: Cut) -> None:
-        """Publish a cut, at most once per process."""
-        if self._published is not cut:
-            self._published, public = cut, cut.public(self.kafka, self.domain.name, self.incarnation)
+        records = [self._encoded(cut) for cut in planned]
+        may_be_late = self.late_cuts and len(planned) == 1 and len(self._late_cuts) < MAX_LATE_CUTS
+        if may_be_late and self.rng.random() < 0.5:
+            self._late_cuts.append((planned[0], records[0]))
+        else:
+            for record in records:
+                self._send_cut(record)
+        self.restart()
+
+    def _encoded(self, cut: Cut) -> WireRecord:
+        public = cut.public(self.kafka, self.domain.name, self.incarnation)
+        earlier = cut.number - len(self.batches) - 1
+        return self._encoder.encode(replace(public, earlier=earlier), now_s=self.time_ms / 1000)
+
+    def _publish(self, cuts: list[Cut]) -> None:
+        """Publish a trigger's cuts, at most once per process."""
+        for cut in cuts if self._published is not cuts else ():
+            public = cut.public(self.kafka, self.domain.name, self.incarnation)
             self.published[cut.number] = dict(zip(public.sources, public.ends.tolist(), strict=True))
             self._send_cut(self._encoded(cut))
+        self._published = cuts
         while self._late_cuts and self.rng.random() < 0.5:
             late, record = self._late_cuts.pop(0)
             # If both versions have the same end offsets, nothing shows which one the next cut continues.
-            if late.number < cut.number or _ends_elsewhere(late, cut):
+            if late.number < cuts[0].number or _ends_elsewhere(late, cuts[0]):
                 self._send_cut(record)
 
     def _losses(self) -> dict[Partition, tuple[int, int]]:
@@ -253,7 +273,7 @@ class SimSequencer(SimJob):
         found = {partition: (self.offsets[partition], self.kafka.begin(partition)) for partition in partitions}
         return {partition: (first, end) for partition, (first, end) in found.items() if end > first}
 
-    def _pass_over(self, lost: Mapping[Partition, tuple[int, int]]) -> Cut | None:
+    def _pass_over(self, lost: Mapping[Partition, tuple[int, int]]) -> list[Cut] | None:
         """Plan a control-only batch that records the loss and skips it. The process may crash in between."""
         control = Partition(self.names.control, 0, self.kafka.ids[self.names.control])
         for (topic, number, topic_id), (begin, end) in lost.items():
@@ -266,12 +286,18 @@ class SimSequencer(SimJob):
         begins, end = dict(self.offsets), self.kafka.end(control)
         found = list(self._records(control, self.offsets[control], end))
         self.offsets |= {control: end} | {partition: behind for partition, (_, behind) in lost.items()}
-        return Cut(len(self.batches) + 1, self.time_ms, self.topic_order, [found], begins, [dict(self.offsets)], (0,))
+        return [Cut(len(self.batches) + 1, self.time_ms, self.topic_order, [found], begins, [dict(self.offsets)], (0,))]
 
     def _is_pending(self, look: Look) -> bool:
         return any(end > self.offsets[at] for at, end in look.ends.items() if self.kafka.has(at))
 
-    def _plan(self, limit: int) -> Cut | None:
+    def _plan_trigger(self, limit: int, most: int) -> list[Cut] | None:
+        cuts: list[Cut] = []
+        while len(cuts) < most and (cut := self._plan(limit, len(self.batches) + len(cuts) + 1)) is not None:
+            cuts.append(cut)
+        return cuts or None
+
+    def _plan(self, limit: int, number: int) -> Cut | None:
         begins, ends, slices = dict(self.offsets), list[dict[Partition, int]](), list[list[Record]]()
         pending = self._pending()
         advances = zip(pending.indexes.tolist(), pending.ends.tolist(), strict=True)
@@ -292,7 +318,7 @@ class SimSequencer(SimJob):
         if self.offsets == begins:
             return None
         times = pending.times[: len(slices)]
-        return Cut(len(self.batches) + 1, self.time_ms, pending.topic_order, slices, begins, ends, times)
+        return Cut(number, self.time_ms, pending.topic_order, slices, begins, ends, times)
 
     def _part(self, records: list[Record], size: int) -> list[Record]:
         """Return `size` records of a slice, taking a prefix of each partition."""
@@ -308,8 +334,8 @@ class SimSequencer(SimJob):
 
     # --- batches ------------------------------------------------------------------------------------------------------
 
-    def run(self, *, limit: int = 10**9, crash_after: int | None = None) -> bool:
-        """Run one batch of at most `limit` records, if there are any.
+    def run(self, *, limit: int = 10**9, cuts: int = 1, crash_after: int | None = None) -> bool:
+        """Run one trigger of up to `cuts` batches, each of at most `limit` records, if there are any.
 
         With `crash_after`, crash after that many writes.
         """
@@ -320,33 +346,34 @@ class SimSequencer(SimJob):
                 self.restart()  # a loss ends the process
                 if not self.records_losses:
                     return False
-            self.planned = self._pass_over(lost) if lost else self._plan(limit)
+            self.planned = self._pass_over(lost) if lost else self._plan_trigger(limit, cuts)
             if self.planned is None:
                 return False
-        cut = self.planned
-        self._publish(cut)
-        results = self.results(cut)
-        streams = [stream for after, effects in results for stream in self._writes(after, effects) if stream]
+        planned = self.planned
+        self._publish(planned)
+        results = self.results(planned)
+        streams = self.writes(results)
         writes = self._interleaved(streams)
         for partition, key, value, headers in writes[:crash_after]:
-            self.kafka.append(partition, key=key, value=value, headers=headers, timestamp_ms=cut.time_ms)
+            self.kafka.append(partition, key=key, value=value, headers=headers, timestamp_ms=planned[0].time_ms)
         if crash_after is not None:
             if self.rng.random() < 0.5:
                 self.restart()
             return True
-        self.commit(cut, results)
+        self.commit(planned, results)
         self.former = [*self.former[-4:], streams]
         return True
 
-    def results(self, cut: Cut) -> list[tuple[State, Effects]]:
-        """Return the engine's result for each shard. The engine is not called for a batch without records."""
-        if not any(cut.slices):
-            return [(state, Effects()) for state in self.states]
-        batch = self.batch(cut)
-        return [
-            step(state, batch, self.starts, signatures=self.signatures, claimed_at=self.claimed_at)
-            for state in self.states
-        ]
+    def results(self, cuts: Sequence[Cut]) -> list[tuple[State, Effects]]:
+        """Return the engine's result for each cut. The engine is not called for a cut without records."""
+        results, state = [], self.state
+        for cut in cuts:
+            effects = Effects()
+            if any(cut.slices):
+                batch = self.batch(cut)
+                state, effects = step(state, batch, self.starts, signatures=self.signatures, claimed_at=self.claimed_at)
+            results.append((state, effects))
+        return results
 
     def batch(self, cut: Cut) -> Batch:
         """Return a cut's records as engine input, in random order."""
@@ -362,45 +389,44 @@ class SimSequencer(SimJob):
         control, topic_by = self.names.control, self.domain.topic_by
         return to_batch(chunks, time_ms=cut.time_ms, control_topic=control, topic_by=topic_by)
 
-    def commit(self, cut: Cut, results: Sequence[tuple[State, Effects]]) -> None:
-        """Complete the batch."""
-        self.states = [state for state, _ in results]
-        self.batches.append(replace(cut, keys=self.domain.keys))
+    def commit(self, cuts: Sequence[Cut], results: Sequence[tuple[State, Effects]]) -> None:
+        """Complete the trigger."""
+        self.state = results[-1][0]
+        self.batches += [replace(cut, keys=self.domain.keys) for cut in cuts]
         self.answered += chain.from_iterable(effects.answers for _, effects in results)
         self.answers += [answer for _, effects in results for answer in effects.answers if isinstance(answer, LINKS)]
         self.planned = None
-        self.snapshots.note(cut.number, self.states[0].hot.batch, results[0][1].asked_at)
+        self.snapshots.note(cuts[-1].number, self.state.hot.batch, _asked_at(results))
         if self.saves:
-            self._saved = [
-                (encode_hot(state.hot), encode_cold(state.cold) if effects.cold_changed else cold)
-                for (state, effects), (_, cold) in zip(results, self._saved, strict=True)
-            ]
+            is_changed = any(effects.cold_changed for _, effects in results)
+            self._saved = encode_hot(self.state.hot), encode_cold(self.state.cold) if is_changed else self._saved[1]
 
-    def take_over(self, states: Sequence[State], offsets: Mapping[Partition, int], claimed_at: int) -> None:
-        """Start the next incarnation from these states and offsets, and drop `planned`.
+    def take_over(self, state: State, offsets: Mapping[Partition, int], claimed_at: int) -> None:
+        """Start the next incarnation from this state and these offsets, and drop `planned`.
 
         Its claim is already written.
         """
         self.incarnation, self.identity = self.incarnation + 1, identity_of(self.incarnation + 1)
         self.claimed_at = claimed_at
-        self.domain = replace(self.domain, shards=len(states))
-        if (count := states[0].cold.config.stamps_partitions) != self.domain.stamps_partitions:
-            splits = (*self.domain.splits, (states[0].hot.batch, self.domain.stamps_partitions))
+        if (count := state.cold.config.stamps_partitions) != self.domain.stamps_partitions:
+            splits = (*self.domain.splits, (state.hot.batch, self.domain.stamps_partitions))
             self.domain = replace(self.domain, stamps_partitions=count, splits=splits)
             self.kafka.create(self.names.stamps, count)
-        colds = [replace(state.cold, config=self.config(shard)) for shard, state in enumerate(states)]
-        self.go_on_with([replace(state, cold=cold) for state, cold in zip(states, colds, strict=True)])
+        self.go_on_with(replace(state, cold=replace(state.cold, config=self.config())))
         self.offsets |= offsets
         self.planned = None
         self.restart()
 
-    def _writes(self, after: State, effects: Effects) -> list[list[Write]]:
-        """Return the batch's writes as ordered streams, including a snapshot of the new state if one was requested."""
-        streams = self._streams(effects)
-        if effects.asked_at is not None and self.names.state in self.kafka.topics:
+    def writes(self, results: Sequence[tuple[State, Effects]]) -> list[list[Write]]:
+        """Return the trigger's writes as one stream for each partition, including a snapshot if one was requested."""
+        streams: dict[Partition, list[Write]] = {}
+        for _, effects in results:
+            for write in chain.from_iterable(self._streams(effects)):
+                streams.setdefault(write[0], []).append(write)
+        if _asked_at(results) is not None and self.names.state in self.kafka.topics:
             at, most = Partition(self.names.state, 0), self.rng.choice([200, 600_000])
-            streams.append([(at, None, part.value, part.headers) for part in encode_parts(after, most)])
-        return streams
+            streams[at] = [(at, None, part.value, part.headers) for part in encode_parts(results[-1][0], most)]
+        return list(streams.values())
 
     def _max_part_bytes(self) -> int:
         return self.rng.choice([900, 1_500, 600_000]) if self.recuts else self.domain.max_part_bytes

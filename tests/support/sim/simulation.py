@@ -93,6 +93,7 @@ FAULTS = {
     "scarce": 0.4,
     "narrow": 0.5,
     "divides": 0.5,
+    "triggers": 0.6,
 }
 """The faults, each with the share of runs in which it is enabled.
 
@@ -112,6 +113,8 @@ FAULTS = {
 - `rekeys` (with `signed`): keys are rotated, and checkpoints are lost afterwards.
 - `rivals`: standby samplers race the job for the slice log, with late, repeated, stale and invalid records.
 - `divides`: the samplers divide large samples by time. Otherwise they write backlogs, as release 0.6.0 does.
+- `triggers`: a trigger takes several cuts, so that crashes leave the partitions at different batches. With `strays`,
+  such triggers are also abandoned after all their cuts are published.
 - `supersedes`: compaction removes stamped events.
 - `live`: most subscriber processes deliver live, and so do some Readers (sim/live.py).
 - `outages` (with `live`): the job runs no batches for a while, so live processes start without it.
@@ -223,10 +226,10 @@ class Simulation:
     def _domain(self) -> Domain:
         rng = self.rng
         partitions = rng.randint(1, 4)
+        self._most_cuts = 1 + rng.randint(1, partitions)
         names = ["topic"] if self.has("patterns") else ["topic", "key", "header:t"]
         return Domain(
             stamps_partitions=partitions,
-            shards=rng.randint(1, partitions),
             min_subscriptions=2 if self.has("two") else 1,
             topic_by="key" if self.has("wide") else rng.choice(names),
             keyframe_every=rng.choice([1, 3, 64]),
@@ -328,7 +331,7 @@ class Simulation:
         for name, share, happens in (
             ("zombies", 0.01, self._sleep),
             ("silence", 0.04, self._fall_silent),
-            ("strays", 0.1, lambda: self.sequencer.stray(rng.choice([2, 6, 30]))),
+            ("strays", 0.1, lambda: self.sequencer.stray(rng.choice([2, 6, 30]), cuts=self._cuts())),
             ("recovers", 0.02, self._recover),
             ("splits", 0.04, self._split),
             ("tells", 0.3, self.sequencer.snapshots.advance),
@@ -382,12 +385,11 @@ class Simulation:
 
     def _recover(self) -> None:
         """Lose the checkpoint and recover it."""
-        shards, most = len(self.sequencer.states), self.domain.stamps_partitions
-        recover(self.sequencer, shards if self.rng.random() < 0.7 else self.rng.randint(1, most))
+        recover(self.sequencer)
 
     def _split(self) -> None:
         if self.domain.stamps_partitions <= 4:
-            recover(self.sequencer, len(self.sequencer.states), split_by=self.rng.choice([2, 2, 3]))
+            recover(self.sequencer, split_by=self.rng.choice([2, 2, 3]))
             self.domain = self.sequencer.domain
 
     def while_looking(self) -> None:
@@ -404,14 +406,20 @@ class Simulation:
         fallen_ms = self.rng.randint(0, 20_000) if self.has("falls") and self.rng.random() < 0.3 else 0
         self.sequencer.time_ms = START_MS + round(self.now * 1000) - fallen_ms
 
+    def _cuts(self) -> int:
+        """Return the most cuts that the next trigger takes."""
+        return self.rng.choice([1, self._most_cuts, self._most_cuts]) if self.has("triggers") else 1
+
     def sequence(self) -> None:
         """Run the job, which may crash one or more times after part of its output."""
         rng = self.rng
         self._set_time()
+        cuts = self._cuts()
         if self.has("kills") and rng.random() < 0.25:
-            self.sequencer.run(limit=rng.randint(1, 15), crash_after=rng.randint(0, 12))
+            limit = rng.randint(1, 15 // cuts)
+            self.sequencer.run(limit=limit, cuts=cuts, crash_after=rng.randint(0, 12 + 3 * (cuts - 1)))
         else:
-            self.sequencer.run(limit=rng.choice([2, 6, 30]))
+            self.sequencer.run(limit=rng.choice([2, 6, 30]), cuts=cuts)
         if rng.random() < 0.1:
             self.sequencer.topic_order = tuple(rng.sample(self.kafka_topics, rng.randint(0, len(self.kafka_topics))))
         if rng.random() < 0.05:

@@ -1,7 +1,7 @@
 """A small domain on in-memory Kafka, for tests of the Subscriber's visible behaviour."""
 
 import random
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 from sim.sequencer import Domain, SimSequencer
@@ -37,6 +37,16 @@ class Simulation:
         partition = Partition(topic, self.count % 2)
         text = value if value is not None else f"{topic}{self.count}"
         self.kafka.append(partition, value=text.encode(), timestamp_ms=self.count)
+
+    def crash_in_trigger(self, cuts: int, *, limit: int, stamps: Sequence[int], grants: int = 0) -> None:
+        """Start a trigger or its replay, write so many records to each stamps partition and to grants, and crash."""
+        job = self.sequencer
+        job.run(limit=limit, cuts=cuts, crash_after=0)
+        counts = {Partition(job.names.stamps, number): count for number, count in enumerate(stamps)}
+        for stream in job.writes(job.results(job.planned)):
+            for at, key, value, headers in stream[: counts.get(stream[0][0], grants)]:
+                self.kafka.append(at, key=key, value=value, headers=headers, timestamp_ms=job.planned[0].time_ms)
+        job.restart()
 
     def transport(self) -> SimTransport:
         return SimTransport(self.kafka, self.rng, self.tick)

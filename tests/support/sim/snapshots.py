@@ -68,7 +68,6 @@ class Snapshots:
             domain=job.domain.name,
             incarnation=job.incarnation,
             batch=told.batch,
-            shards=len(job.states),
             cut=told.cut,
             ends=job.published[told.cut],
             starts=job.starts,

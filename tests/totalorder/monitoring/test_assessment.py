@@ -168,7 +168,13 @@ def test_the_time_left_in_a_backlog_allows_for_new_events(arrived, words):
 
 
 def test_the_rate_counts_only_recent_batches_that_left_events_waiting():
-    cuts = [(time_ms, SimpleNamespace(count=np.array([60, 40]))) for time_ms in (0, 8_000, 9_000, 10_000)]
+    cuts = [(time_ms, SimpleNamespace(count=np.array([60, 40]), earlier=0)) for time_ms in (0, 8_000, 9_000, 10_000)]
     assert stamping_rate(cuts, 7_000, 10_500) == 100
     assert stamping_rate(cuts, 9_500, 10_500) is None
     assert stamping_rate(cuts, 7_000, 99_000) is None
+
+
+def test_the_rate_leaves_out_all_cuts_of_the_running_trigger():
+    times = [(start_ms + earlier, earlier) for start_ms in (8_000, 10_000) for earlier in range(4)]
+    cuts = [(time_ms, SimpleNamespace(count=np.array([100]), earlier=earlier)) for time_ms, earlier in times]
+    assert stamping_rate(cuts, 7_000, 10_500) == 200

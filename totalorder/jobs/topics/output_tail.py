@@ -1,31 +1,22 @@
-"""Reads the end of the stamps and grants topics, to detect a checkpoint that is older than the job's output.
-
-A trigger writes its batches in order, and every new attempt starts again with the first. So a partition's last records
-can be duplicates of any batch of the newest trigger, and its newest batch is found only by reading back to an earlier
-trigger. The batches of one trigger have the same time.
-"""
+"""Reads the end of the stamps and grants topics, to detect a checkpoint that is older than the job's output."""
 
 from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Self
 
 from totalorder.config import Settings
-from totalorder.errors import StateError, WireError
+from totalorder.errors import WireError
 from totalorder.kafka.log.reader import LogReader, Ranges
 from totalorder.kafka.topic_ids import NamedPartition
-from totalorder.kafka.transport import Record, headers_of
+from totalorder.kafka.transport import Record
+from totalorder.sequencer.wire.chain import is_of_earlier_trigger
 from totalorder.sequencer.wire.control import Answer, decode_answer
 from totalorder.sequencer.wire.limits import MAX_CUTS_PER_TRIGGER
 from totalorder.sequencer.wire.stamps import Source
-from totalorder.sequencer.wire.stamps_codec import decode_heading, decode_part
+from totalorder.sequencer.wire.stamps_codec import VERSION, decode_heading, decode_part
 
 _FIRST_LOOK_BACK = 4
 """How many offsets to read first from the end of each partition. Each further read takes twice as many."""
-_OLD = (
-    "Possible causes: state was lost, the checkpoint is an old copy, the keys in control_key_file changed after that "
-    "batch ran, compaction removed its records (raise min.compaction.lag.ms), or another sequencer writes to this "
-    "domain. Restore the newest checkpoint or the keys, or rebuild the checkpoint with `totalorder recover`"
-)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -37,12 +28,7 @@ class Tail:
     digest: str
     g: int | None = field(default=None, compare=False)
     cut: int = field(default=0, compare=False)
-    version: int = field(default=5, compare=False)
-
-    def is_before_trigger_of(self, other: Self) -> bool:
-        """Returns whether this batch belongs to an earlier trigger than `other`."""
-        distance = other.batch - self.batch
-        return distance >= MAX_CUTS_PER_TRIGGER or (distance > 0 and self.time_ms != other.time_ms)
+    version: int = field(default=VERSION, compare=False)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -154,9 +140,9 @@ class _Stamps:
                 f"{part.domain}[{part.partition}] at offset {record.offset}",
                 remedy="Find the other client that writes to this topic, and revoke its access",
             )
-        version = 4 if headers_of(record).get("version") == b"4" else 5
-        tail = Tail(batch=part.batch, time_ms=part.time_ms, digest=part.digest, g=part.g, cut=part.cut, version=version)
-        self.found.setdefault(record.partition, {})[record.offset] = tail
+        self.found.setdefault(record.partition, {})[record.offset] = Tail(
+            batch=part.batch, time_ms=part.time_ms, digest=part.digest, g=part.g, cut=part.cut, version=part.version
+        )
 
         if part.batch not in self._decoded:  # All records of a batch have the same offsets.
             self._decoded.add(part.batch)
@@ -166,13 +152,13 @@ class _Stamps:
     def spans_a_trigger(self, at: NamedPartition) -> bool:
         """Returns whether the partition's records reach back to before its newest trigger."""
         found = self.found.get(at.partition)
-        return found is not None and found[min(found)].is_before_trigger_of(_newest(found))
+        return found is not None and is_of_earlier_trigger(found[min(found)], _newest(found))
 
     def finished(self) -> int:
         """Returns the newest batch whose trigger is known to have finished, because another followed it, or 0."""
         tails = [tail for found in self.found.values() for tail in found.values()]
         newest = max(tails, key=lambda tail: tail.batch, default=None)
-        return max((tail.batch for tail in tails if newest and tail.is_before_trigger_of(newest)), default=0)
+        return max((tail.batch for tail in tails if newest and is_of_earlier_trigger(tail, newest)), default=0)
 
 
 def _newest(found: Mapping[int, Tail]) -> Tail:
@@ -191,30 +177,3 @@ def _last_answers(reader: LogReader, ranges: Ranges, finished: int) -> tuple[Ans
     for record in _backwards(reader, ranges, is_enough):
         found[record.offset] = decode_answer(record.value or b"")
     return tuple(found[offset] for offset in sorted(found))
-
-
-def require_reached(tails: Mapping[int, Tail], batch: int, where: str) -> None:
-    """Raises StateError if the newest stamped batch is more than one batch ahead of the state after `batch`."""
-    newest = max((tail.batch for tail in tails.values()), default=0)
-    if batch + 1 < newest:
-        raise StateError(
-            f"Checkpoint is out of date: {where} is at batch {batch}, but the stamps topic has batch {newest}",
-            remedy=_OLD,
-        )
-
-
-def require_agreement(tails: Mapping[int, Tail], batch: int, digests: Mapping[int, str], time_ms: int | None) -> None:
-    """Raises StateError if the stamps topic has this batch with different content.
-
-    `digests` covers only the caller's partitions. The batch time, if given, is compared in all partitions.
-    """
-    for partition, tail in tails.items():
-        if tail.batch != batch:
-            continue
-        digest = digests.get(partition, tail.digest)
-        if digest != tail.digest or time_ms not in (None, tail.time_ms):
-            raise StateError(
-                f"Checkpoint does not match the stamps: batch {batch} of stamps partition {partition} has digest "
-                f"{tail.digest[:12]} and time {tail.time_ms}, but the checkpoint gives {digest[:12]} and {time_ms}",
-                remedy=_OLD,
-            )

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 from totalorder.errors import Error
 from totalorder.kafka.transport import Partition, Transport
-from totalorder.sequencer.wire.cuts import KEY_EVERY, CutsAssembler, is_key_cut
+from totalorder.sequencer.wire.cuts import LAST_CUTS, CutsAssembler, is_key_cut
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.slices.log import find_key
 
@@ -69,8 +69,8 @@ class DomainTopicList:
             return find(read, first, end)
 
     def _in_cuts(self, read: _Read, first: int, end: int) -> TopicList | None:
-        """Search the last records only. Every KEY_EVERY-th cut is a key cut, and replays add a few duplicates."""
-        cuts = [(one.value, dict(one.headers)) for one in read(max(first, end - 2 * KEY_EVERY), end)]
+        """Search the last records only. They include a key cut."""
+        cuts = [(one.value, dict(one.headers)) for one in read(max(first, end - LAST_CUTS), end)]
         for value, headers in reversed(cuts):
             if is_key_cut(headers):
                 found = CutsAssembler(domain=self.domain).add(value, headers)

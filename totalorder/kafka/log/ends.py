@@ -100,7 +100,7 @@ def stamped_ends(domain: str, bootstrap_servers: str, kafka: Mapping[str, str], 
         for record in reader.records({at: (max(first, end - 4 * KEY_EVERY), end)}, trimmed=True):
             cuts |= {cut.cut: cut for cut in assembler.add(record.value, headers_of(record))}
     ends: dict[Source, int] = {}
-    for each in range(number, max(cuts) + 1) if (number or 1) in cuts else ():
+    for each in range(number, max(cuts) + 1) if number in cuts or number + 1 in cuts else ():
         if (cut := cuts.get(each)) is not None:  # Later cuts show where the sources start that were added since.
             ends = dict(zip(cut.sources, (cut.ends if each == number else cut.begins).tolist(), strict=True)) | ends
     return ends

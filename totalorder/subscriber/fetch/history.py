@@ -87,7 +87,7 @@ class HistoryCheck:
             is_replaced |= _batch_with(witness.g, probes) is not None
             if end:  # otherwise the partition comes from a split, or nothing is stamped
                 is_ahead &= bool(probes) and all(probe.g < witness.g for probe in probes)
-        return is_replaced or is_ahead
+        return is_replaced or (is_ahead and _ends_before(log, witness.g))
 
     def last_shared(self, lost_g: int, lost_ms: int) -> Witness | None:
         """Return the last batch of both histories, or None if it has expired. Later ones follow `lost_ms` in time."""
@@ -123,10 +123,11 @@ class HistoryCheck:
         if resumed_ms is None or resumed_ms <= max(time_ms, through_ms):
             return False
 
-        probes = list(_candidates(self._scanner(), 0, g))
+        log = self._scanner()
+        probes = list(_candidates(log, 0, g))
         if (batch := _batch_with(g, probes)) is not None:
             return batch.time_ms >= resumed_ms
-        return bool(probes) and all(probe.g < g for probe in probes)
+        return bool(probes) and all(probe.g < g for probe in probes) and _ends_before(log, g)
 
     def _first_slice_from(self, time_ms: int) -> int | None:
         """Return the time of the first slice at or after a time, or None unless the slice log covers that time."""
@@ -161,6 +162,12 @@ def history_lost(what: str, start: AnyPosition | Literal["earliest"], note: str 
 def without_positions(lost: HistoryLost) -> HistoryLost:
     """Return the error for a domain with `min_subscriptions = 2`, whose subscribers cannot start in the past."""
     return HistoryLost(lost.what, remedy='Start once with start="now" (--start now), which discards pending events')
+
+
+def _ends_before(log: StampsScanner, g: int) -> bool:
+    """Return whether no partition reaches `g`. A search can miss that because of an unfinished replay's duplicates."""
+    newest = log.newest()
+    return newest is None or newest.g < g
 
 
 def _candidates(log: StampsScanner, number: int, g: int) -> Iterator[StampsProbe]:

@@ -15,6 +15,7 @@ from totalorder.common.text import few
 from totalorder.errors import BatchesMissing, EventsLost
 from totalorder.kafka.transport import Partition, Transport
 from totalorder.sequencer.wire.control import Answer, Grant, Link, Skipped
+from totalorder.sequencer.wire.limits import MAX_CUTS_PER_TRIGGER
 from totalorder.sequencer.wire.position import AcknowledgedProgress, Expired, StampsMark
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.sequencer.wire.stamps_codec import first_offsets
@@ -36,7 +37,7 @@ _NEVER = 2**63 - 1
 _MAX_NAMED = 5
 _MAX_WALKS = 5
 """The maximum number of scans for the earliest position while retention keeps deleting stamps."""
-_MAX_STALE = 8
+_MAX_STALE = MAX_CUTS_PER_TRIGGER + 8
 """More batches than a replaced job writes. After this many consecutive ones, no gap follows in the stamps."""
 
 

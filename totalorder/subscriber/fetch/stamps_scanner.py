@@ -3,10 +3,13 @@
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import replace
 from functools import partial
+from itertools import chain
+from operator import attrgetter
 
 from totalorder.errors import Contradiction, EventsLost, WireError
 from totalorder.kafka.losses import removed
 from totalorder.kafka.transport import Partition, Record, Transport, headers_of
+from totalorder.sequencer.wire.chain import is_of_earlier_trigger
 from totalorder.sequencer.wire.limits import MAX_PARTS
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.position import StampsMark
@@ -29,7 +32,8 @@ _WAIT_S = 0.2
 _ALL = 2**63 - 1
 _MAX_WAITING = 50_000
 LAST_RECORDS = 16
-"""How many final records of each partition are searched for the newest batch, which stale duplicates may follow."""
+"""At least so many final records of a partition are searched for the newest batch, which duplicates may follow."""
+_BATCH = attrgetter("batch")
 _MAX_DIGITS = len(str(MAX_PARTS))
 _KEEP_LONGER = (
     "Increase the retention of the stamps topic. Events cannot be ordered without their stamps; to read what "
@@ -132,17 +136,7 @@ class StampsScanner:
 
     def probes(self, number: int, begin: int, end: int) -> list[StampsProbe]:
         """Return the records that a partition has at the offsets `begin:end`."""
-        at = self._partitions[number]
-        found = list[StampsProbe]()
-        begin, end = max(begin, self.begins[number]), min(end, self.ends[number])
-        if begin < end:
-            self._transport.read(at, begin)
-            try:
-                while self._transport.position(at) < end:
-                    found += (probe_of(record, self._domain) for record in self._poll() if record.offset < end)
-            finally:
-                self._transport.stop(at)
-        return found
+        return self._blocks({number: range(max(begin, self.begins[number]), min(end, self.ends[number]))})[number]
 
     def _carried_out(self, searches: dict[int, Search]) -> dict[int, Search]:
         requested: dict[int, int] = {}
@@ -220,8 +214,8 @@ class StampsScanner:
     def last_marks(self) -> tuple[dict[int, StampsMark], int]:
         """Return marks for the end of each partition, and the last stamped g.
 
-        The very last record may be a stale duplicate from a replaced job, so the newest batch in any partition counts
-        as the end. Parts of that batch or earlier ones that other partitions receive later are ignored.
+        The very last record may be a duplicate from a replay or a replaced job, so the newest batch in any partition
+        counts as the end. Parts of that batch or earlier ones that other partitions receive later are ignored.
         """
         newest = self.newest()
         after_batch = newest.batch if newest else UNKNOWN if any(self.ends.values()) else 0
@@ -229,27 +223,46 @@ class StampsScanner:
         return marks, newest.g if newest else 0
 
     def newest(self) -> StampsProbe | None:
-        """Return the record of the newest batch among the last records of each partition."""
+        """Return the record of the newest batch among the records of each partition's last trigger."""
         numbers = self.searched if all(self.ends[at] for at in self.searched) else self._with_parents()
         searches = self._carried_out({at: Search(self.begins[at], self.ends[at], lambda _: True) for at in numbers})
-        reading = {number: search.last.offset for number, search in searches.items() if search.last}
+        ends = {number: search.last.offset + 1 for number, search in searches.items() if search.last}
+        found: dict[int, list[StampsProbe]] = {number: [] for number in ends}
 
-        for number, last in reading.items():
-            at = Partition(self._topic, number)
-            self._transport.read(at, max(self.begins[number], last + 1 - LAST_RECORDS))
+        def is_enough(probes: list[StampsProbe]) -> bool:
+            return bool(probes) and is_of_earlier_trigger(probes[0], max(probes, key=_BATCH))
 
-        newest: StampsProbe | None = None
-        while reading:
-            for record in self._poll():
-                if record.partition in reading and record.offset < self.ends[record.partition]:
-                    probe = probe_of(record, self._domain)
-                    newest = probe if newest is None or probe.batch > newest.batch else newest
-            for number in [number for number in reading if self._is_through(number)]:
-                self._transport.stop(Partition(self._topic, number))
-                del reading[number]
+        size = LAST_RECORDS
+        while ends:
+            blocks = {number: range(max(self.begins[number], end - size), end) for number, end in ends.items()}
+            for number, probes in self._blocks(blocks).items():
+                found[number][:0] = probes
+            rest = {number: block.start for number, block in blocks.items() if block.start > self.begins[number]}
+            ends = {number: end for number, end in rest.items() if not is_enough(found[number])}
+            size *= 2
 
+        newest = max(chain.from_iterable(found.values()), key=_BATCH, default=None)
         self._note(newest)
         return newest
+
+    def _blocks(self, offsets: Mapping[int, range]) -> dict[int, list[StampsProbe]]:
+        """Return the records at these offsets, by partition."""
+        found: dict[int, list[StampsProbe]] = {number: [] for number in offsets}
+        reading = {number: Partition(self._topic, number) for number, block in offsets.items() if block}
+        try:
+            for number, at in reading.items():
+                self._transport.read(at, offsets[number].start)
+            while reading:
+                for record in self._poll():
+                    if record.partition in reading and record.offset in offsets[record.partition]:
+                        found[record.partition].append(probe_of(record, self._domain))
+                for number, at in list(reading.items()):
+                    if self._transport.position(at) >= offsets[number].stop:
+                        self._transport.stop(reading.pop(number))
+        finally:
+            for at in reading.values():
+                self._transport.stop(at)
+        return found
 
     def require_there(self, marks: Mapping[int, StampsMark]) -> None:
         """Raise EventsLost if a partition now starts after its mark."""

@@ -10,7 +10,7 @@ from datetime import datetime
 from totalorder.errors import SequencerUnavailable
 from totalorder.kafka.transport import Partition, Transport, headers_of
 from totalorder.sequencer.wire.control import Answer, Retired
-from totalorder.sequencer.wire.cuts import KEY_EVERY, Cut, CutsAssembler, is_key_cut
+from totalorder.sequencer.wire.cuts import LAST_CUTS, Cut, CutsAssembler, stamped_offsets, start_of_newest_trigger
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.subscriber.fetch.publication import Boundary, BoundaryFinder, Span, if_readable
@@ -93,13 +93,11 @@ class TimeBounds:
 
     def _progress(self, boundary: Boundary) -> tuple[int, Source | None]:
         """Return the newest batch's number, and a partition that has unstamped events before the boundary."""
-        cut = self._newest_cut()
+        trigger = self._newest_trigger()
         newest = self._locator().log.newest()
 
-        stamped = boundary.starts  # without a cut, the domain has been idle since it started or for its whole retention
-        if cut is not None:  # the job publishes a cut after it has finished the previous one
-            offsets = cut.ends if newest is not None and cut.cut <= newest.cut else cut.begins
-            stamped = dict(zip(cut.sources, offsets.tolist(), strict=True))
+        # Without a cut, the domain has been idle since it started or for its whole retention.
+        stamped = stamped_offsets(trigger, newest.cut if newest else 0) if trigger else boundary.starts
 
         retired = {answer.topic_id for answer in self._read_grants() if isinstance(answer, Retired)}
         ranges = {
@@ -109,16 +107,17 @@ class TimeBounds:
         }
         return newest.batch if newest else 0, self._finder.first_with_records(ranges)
 
-    def _newest_cut(self) -> Cut | None:
+    def _newest_trigger(self) -> tuple[Cut, ...]:
         at = Partition(self._names.cuts, 0)
         first, end = self._finder.held(at)
-        records = self._finder.records(at, max(first, end - 2 * KEY_EVERY), end)
-        keys = [index for index, record in enumerate(records) if is_key_cut(headers_of(record))]
+        records = self._finder.records(at, max(first, end - LAST_CUTS), end)
+        # The trigger's own key cut may be a stale one.
+        start = start_of_newest_trigger([headers_of(record) for record in records], cuts_before=1)
 
         assembler = CutsAssembler(domain=self._names.domain, seeks_newest=True)
-        for record in records[min(keys[-2:], default=0) :]:  # the last key cut may be a stale one
+        for record in records[start:]:
             assembler.add(record.value, headers_of(record))
-        return assembler.newest[-1] if assembler.newest else None
+        return assembler.trigger
 
     def _locator(self) -> StartLocator:
         partitions = self._transport.partitions(self._names.stamps)

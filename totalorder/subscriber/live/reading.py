@@ -5,6 +5,7 @@ from itertools import takewhile
 
 from totalorder.errors import EventsLost
 from totalorder.kafka.transport import Partition, Transport, headers_of
+from totalorder.sequencer.wire.chain import is_of_earlier_trigger
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.stamps import StampedBatch
 from totalorder.sequencer.wire.stamps_codec import StampsAssembler
@@ -60,13 +61,22 @@ class LiveReading(LiveSession[ReaderSession]):
                 self.take_stamps(batch)
 
     def _last_batches(self, stamps: Partition, end: int) -> list[StampedBatch]:
-        first = max(end - _LAST_RECORDS, self._transport.beginning_offsets([stamps])[stamps])
-        assembler = StampsAssembler(domain=self._options.domain, partition=stamps.number, needs=lambda _: False)
+        """Return a partition's last batches in order. They include all of its newest trigger."""
+        begin, size = self._transport.beginning_offsets([stamps])[stamps], _LAST_RECORDS
         with suppress(EventsLost):
-            records = self._live_feed.read_range(stamps, first, end)
-            batches = [assembler.add(record.value, headers_of(record), offset=record.offset) for record in records]
-            return sorted(filter(None, batches), key=lambda batch: batch.batch)
+            while True:
+                batches = self._batches_in(stamps, max(end - size, begin), end)
+                newest = max(batches, key=lambda batch: batch.batch, default=None)
+                if end - size <= begin or (newest is not None and is_of_earlier_trigger(batches[0], newest)):
+                    return sorted({batch.batch: batch for batch in batches}.values(), key=lambda batch: batch.batch)
+                size *= 4
         return []
+
+    def _batches_in(self, stamps: Partition, first: int, end: int) -> list[StampedBatch]:
+        assembler = StampsAssembler(domain=self._options.domain, partition=stamps.number, needs=lambda _: False)
+        records = self._live_feed.read_range(stamps, first, end)
+        batches = (assembler.add(record.value, headers_of(record), offset=record.offset) for record in records)
+        return [batch for batch in batches if batch is not None]
 
     def _new_gate(self, stamped: ReaderSession) -> Gate:  # noqa: ARG002
         return Gate(self.machine, self._live_feed, self.ledger, has_end=self._options.until is not None)

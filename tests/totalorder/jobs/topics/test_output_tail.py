@@ -91,6 +91,22 @@ def test_tail_is_the_partly_written_batch_despite_a_later_stale_duplicate(domain
     assert domain.read().tails == {own: domain.tail(3, own)}
 
 
+def test_a_trigger_is_read_back_past_the_duplicates_of_its_replay(domain: Domain) -> None:
+    state = initial_state(EngineConfig(domain=domain.settings.domain, identity="i", stamps_partitions=PARTITIONS))
+    domain.effects.clear()
+    for number in range(40):
+        request = Row(domain.topics.control, 0, number, control=b"?")
+        state, effects = step(state, Batch.of(100 + min(number, 20), [request]), {})
+        domain.effects.append(effects)
+    for batch in (*range(1, 41), *range(21, 31), *range(21, 24)):
+        domain.write(batch, 0)
+        domain.answer(batch)
+
+    found = domain.read()
+    assert (found.tails[0].batch, found.answered) == (40, (40, 39))
+    assert {answer.batch for answer in found.answers} >= set(range(21, 41))
+
+
 def test_aborted_records_and_markers_at_the_end(domain: Domain) -> None:
     domain.write(1, 0)
     domain.producer.flush(30)

@@ -8,6 +8,7 @@ from builders.delivery_input import BEGIN, Row, stamped
 
 from totalorder.errors import Contradiction, EventsLost
 from totalorder.sequencer.wire.chain import REMEMBERED_BATCHES
+from totalorder.sequencer.wire.limits import MAX_CUTS_PER_TRIGGER
 from totalorder.sequencer.wire.position import StampsMark
 from totalorder.sequencer.wire.stamps import StampedBatch
 from totalorder.subscriber.delivery.partition import StampsPartition
@@ -72,6 +73,16 @@ def test_the_latest_batches_are_those_that_are_remembered(resumed: Log) -> None:
     assert not resumed.read(replace(FIRST, time_ms=1).sealed())  # a duplicate of a much older batch
     with pytest.raises(Contradiction, match="twice"):
         resumed.read(replace(resumed.last, time_ms=1).sealed())
+
+
+def test_a_duplicate_from_the_previous_trigger_must_have_the_same_checksum(resumed: Log) -> None:
+    first = resumed.follow().with_checksum()
+    assert resumed.read(first)
+    for _ in range(2 * MAX_CUTS_PER_TRIGGER - 1):
+        assert resumed.read(resumed.follow())
+    assert not resumed.read(first)
+    with pytest.raises(Contradiction, match="twice, with checksums"):
+        resumed.read(replace(first, time_ms=1).with_checksum())
 
 
 def test_a_batch_that_waits_for_answers_is_read_again_by_a_later_process(resumed: Log) -> None:

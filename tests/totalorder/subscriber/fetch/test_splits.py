@@ -25,7 +25,7 @@ def published(sim: Simulation, topics: str) -> list[bytes]:
 
 
 def split(sim: Simulation, by: int = 4) -> None:
-    assert recover(sim.sequencer, 1, split_by=by)
+    assert recover(sim.sequencer, split_by=by)
 
 
 def values(events: list[Event]) -> list[bytes | None]:

@@ -214,7 +214,7 @@ def test_a_start_is_refused_in_each_form(domain, live, kept):
 def test_valid_bookmarks_survive_stale_duplicates_a_recovery_with_a_split_and_retention(domain):
     published = domain.stamp(40)
     bookmarks = [event.position.bookmark for event in drain(domain.reader(live=False))]
-    assert recover(domain.sequencer, 1, split_by=2)
+    assert recover(domain.sequencer, split_by=2)
     published += domain.stamp(10)
     for number in range(2):
         at = Partition("d.stamps", number)

@@ -228,7 +228,7 @@ def test_position_without_a_pattern_gains_topics_after_a_split(is_pending):
     if not is_pending:
         old.ack(rest(old)[-1])
         old.close()
-    assert recover(shop.sequencer, 1, split_by=4)
+    assert recover(shop.sequencer, split_by=4)
     shop.write("new1", "a", "new2")
     assert [event.topic for event in rest(shop.open())] == ["a", "a"] * is_pending + ["new1", "a", "new2"]
 

@@ -153,4 +153,4 @@ def test_a_recovery_does_not_grant_what_was_refused_before_its_key_was_known() -
     for _ in range(3):
         sim.publish("a")
         take(one, 1)
-    assert recover(sim.sequencer, 1)  # this compares the recovered state with the lost state
+    assert recover(sim.sequencer)  # this compares the recovered state with the lost state
