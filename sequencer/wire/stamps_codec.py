@@ -174,7 +174,7 @@ def _encode_rows(stamped: StampedBatch, start: int, end: int) -> bytes:
     largest = max(int(rows.topic.max(initial=0)), int(rows.entry_topic.max(initial=0)))
     used = present(rows.topic, rows.entry_topic, size=largest + 1)
     columns, base = _to_columns(rows, used)
-    columns = _sources_columns(stamped) | columns
+    columns = _source_table(stamped.sources, stamped.ends)[1] | columns
     widths = [width_of(column) for column in columns.values()]
     directory = _directory(stamped, rows, used, base) | {"widths": widths}
     head = json.dumps(directory, separators=(",", ":")).encode()
@@ -190,7 +190,9 @@ def _to_columns(rows: StampRows, used: Ints) -> tuple[dict[str, Ints], Ints]:
     delta from the previous entry for the same topic in total order, or from the base for the first one. A topic's base
     is n - 1 of its first row or, if it has no rows, n of its first entry.
     """
-    index, row_index = np.searchsorted(used, rows.entry_topic), np.searchsorted(used, rows.topic)
+    index_of = np.empty(int(used.max(initial=0)) + 1, dtype=np.int64)
+    index_of[used] = np.arange(len(used))
+    index, row_index = index_of[rows.entry_topic], index_of[rows.topic]
     lengths = np.diff(rows.entry_start)
     apart = differences(index, 0)
     begins = rows.entry_start[:-1][lengths > 0]
@@ -219,17 +221,17 @@ def _to_columns(rows: StampRows, used: Ints) -> tuple[dict[str, Ints], Ints]:
     return columns, base
 
 
-def _sources_columns(stamped: StampedBatch) -> dict[str, Ints]:
-    """Returns the source columns. The Kafka topic index and partition number are deltas from the previous source."""
-    index = {topic: at for at, topic in enumerate(_kafka_topics(stamped))}
-    topic = np.array([index[source.kafka_topic] for source in stamped.sources], dtype=np.int64)
-    partition = np.array([source.partition for source in stamped.sources], dtype=np.int64)
-    ends = np.array(stamped.ends, dtype=np.int64)
-    return dict(zip(_SOURCE_COLUMNS, (differences(topic, 0), differences(partition, 0), ends), strict=True))
+@lru_cache(maxsize=1)
+def _source_table(sources: tuple[Source, ...], ends: tuple[int, ...]) -> tuple[list[KafkaTopic], dict[str, Ints]]:
+    """Returns the Kafka topics and the source columns, which all parts of a batch share.
 
-
-def _kafka_topics(stamped: StampedBatch) -> list[KafkaTopic]:
-    return list(dict.fromkeys(source.kafka_topic for source in stamped.sources))
+    The Kafka topic index and partition number are deltas from the previous source.
+    """
+    index = {topic: at for at, topic in enumerate(dict.fromkeys(source[:2] for source in sources))}
+    topic = np.array([index[source[:2]] for source in sources], dtype=np.int64)
+    partition = np.array([source.partition for source in sources], dtype=np.int64)
+    columns = differences(topic, 0), differences(partition, 0), np.array(ends, dtype=np.int64)
+    return list(map(KafkaTopic._make, index)), dict(zip(_SOURCE_COLUMNS, columns, strict=True))
 
 
 def _mentions(index: Ints, entry_start: Ints, g: Ints, topics: int) -> tuple[Ints, Ints]:
@@ -255,7 +257,7 @@ def _directory(stamped: StampedBatch, rows: StampRows, used: Ints, base: Ints) -
     return {
         **{name: getattr(stamped, name) for name in _SCALARS},
         **({"checksum": stamped.checksum} if stamped.checksum else {}),
-        "kafka_topics": _kafka_topics(stamped),
+        "kafka_topics": _source_table(stamped.sources, stamped.ends)[0],
         "sources": len(stamped.sources),
         "ids": differences(used, 0).tolist(),
         "names": [stamped.names[topic] for topic in used.tolist()],
@@ -653,7 +655,7 @@ def _columns(planes: memoryview, directory: Mapping[str, Any], only: Collection[
 
 
 def _sources(planes: memoryview, directory: Mapping[str, Any]) -> tuple[tuple[Source, ...], tuple[int, ...]]:
-    """Reverses `_sources_columns`: returns the event partitions and their end offsets."""
+    """Reverses `_source_table`: returns the event partitions and their end offsets."""
     count, widths = directory["sources"], tuple(directory["widths"][: len(_SOURCE_COLUMNS)])
     kafka_topics = tuple((text(name), text(topic_id)) for name, topic_id in directory["kafka_topics"])
     return _decoded_sources(bytes(planes[: count * sum(widths)]), count, widths, kafka_topics)

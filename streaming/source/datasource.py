@@ -85,8 +85,8 @@ class CutReader(_SimpleStreamReaderWrapper):
         self._start: dict[str, Any] | None = None
         self._end: dict[str, Any] | None = None
         """The offsets of the batch that was planned last."""
-        self._prepared: dict[str, Any] | None = None
-        """The end of the trigger that `_rows` and `_plan_rows` belong to."""
+        self._prepared: tuple[BatchEnd, BatchEnd] | None = None
+        """The start and end of the trigger that `_rows` and `_plan_rows` belong to."""
         self._plan_rows: list[bytes] = []
         self._recent: deque[tuple[dict[str, Any], BatchEnd]] = deque(maxlen=3)
 
@@ -139,9 +139,9 @@ class CutReader(_SimpleStreamReaderWrapper):
                     f"Spark and the source disagree about where cut {ends.cut} starts",
                     remedy="Make sure that no job of an older release uses the checkpoint, or report this as a bug",
                 )
-            if end != self._prepared:
+            if (begins, ends) != self._prepared:
                 self._prepare(begins, ends)
-                self._prepared = end
+                self._prepared = begins, ends
             return [TaskPartition(self._plan_rows)] if self._rows else []
 
     def _prepare(self, begin: BatchEnd, end: BatchEnd) -> None:

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 from confluent_kafka import Producer
-from harness.spark_job import by_engine, read_log
+from harness.spark_job import assert_equals_engine, read_log
 from harness.spark_process import uncommit
 from harness.spark_shared import settings_for
 from kafka import KafkaAdminClient, KafkaProducer, TopicPartition
@@ -66,11 +66,8 @@ def record_of(settings: Settings) -> DomainRecord:
 
 def assert_by_engine(settings: Settings) -> None:
     log = read_log(settings)
-    answers, stamped = by_engine(settings, record_of(settings), log)
-    assert sorted(log.answers, key=lambda answer: answer.g) == answers
-    assert {(one.batch, one.partition): one.digest for one in log.stamped} == {
-        (one.batch, one.partition): one.digest for one in stamped
-    }
+    assert len({answer.g for answer in log.answers}) == len(log.answers)
+    assert_equals_engine(settings, log)
 
 
 def test_stamps_and_grants_match_the_engine(
@@ -109,12 +106,11 @@ def test_stamps_and_grants_match_the_engine(
 
 
 @pytest.mark.long
-@pytest.mark.long
 def test_spark_settings_fixed_by_the_first_run_are_kept(
     broker: LocalBroker, producer: KafkaProducer, spark: SparkSession, new_topic: NewTopic, domain: str, tmp_path: Path
 ) -> None:
     topic = new_topic("a")
-    settings = settings_for(domain, broker.bootstrap_servers, tmp_path, topics=(topic,), shards=2)
+    settings = settings_for(domain, broker.bootstrap_servers, tmp_path, topics=(topic,))
     streaming = "org.apache.spark.sql.execution.streaming"
     other = {
         "spark.sql.shuffle.partitions": "5",
@@ -146,11 +142,11 @@ def test_a_checkpoint_with_the_second_format_of_the_offset_log_continues(
 
 
 @pytest.mark.long
-def test_topics_by_key_on_two_shards_with_events_that_name_none(
+def test_topics_by_key_with_events_that_name_none(
     broker: LocalBroker, producer: KafkaProducer, spark: SparkSession, new_topic: NewTopic, domain: str, tmp_path: Path
 ) -> None:
     topic = new_topic("all", partitions=3)
-    more = {"topics": (topic,), "topic_by": "key", "shards": 2, "stamps_partitions": 4, "min_subscriptions": 2}
+    more = {"topics": (topic,), "topic_by": "key", "stamps_partitions": 4, "min_subscriptions": 2}
     settings = settings_for(domain, broker.bootstrap_servers, tmp_path, unroutable="skip", **more)
     with Sequencer(settings, spark=spark) as sequencer:
         for id_ in ("s", "t"):

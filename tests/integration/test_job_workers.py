@@ -1,11 +1,10 @@
 """Tests how the job handles Spark's Python processes.
 
 The job is ready once a worker has responded. It waits for a slow worker, and replaces a killed source process or
-stamping worker. Its stamps depend neither on the reading tasks and shards nor on the loss of an executor.
+stamping worker.
 """
 
 import contextlib
-import json
 import os
 import signal
 import sys
@@ -14,17 +13,14 @@ from pathlib import Path
 
 import pytest
 from harness.spark_job import by_engine, read_log
-from harness.spark_process import SequencerProcess
 from harness.spark_shared import settings_for
 from pyspark import SparkContext
 from pyspark.sql import SparkSession
 from structlog.testing import capture_logs
 from waiting import wait_for_events
 
-from totalorder.bench.harness.load import publish_backlog
 from totalorder.kafka.kafka_python import clients as kafka_clients
 from totalorder.local.broker import LocalBroker
-from totalorder.local.java import SHORT_RUN
 from totalorder.streaming.checkpoint.directory import RECORD
 from totalorder.streaming.checkpoint.domain_record import DomainRecord
 from totalorder.streaming.driver.query_runner import READY
@@ -43,7 +39,6 @@ exec {python} "$@"
 """
 
 
-@pytest.mark.long
 @pytest.mark.long
 def test_job_retries_a_slow_worker_and_logs_ready_only_after_it_responds(
     broker: LocalBroker,
@@ -132,55 +127,4 @@ def test_job_survives_a_killed_python_process(
     assert len(log.events()) == 20
     assert {(one.batch, one.partition): one.digest for one in log.stamped} == {
         (one.batch, one.partition): one.digest for one in by_engine(settings, record, log)[1]
-    }
-
-
-def descendants(parent: int, command: str) -> list[int]:
-    """Return the processes below `parent` whose command line contains `command`."""
-    return children([parent], command) + [
-        pid for child in children([parent], "") for pid in descendants(child, command)
-    ]
-
-
-@pytest.mark.long
-@pytest.mark.timeout(2400)
-@pytest.mark.parametrize("shards", [1, 2])
-def test_stamps_equal_those_of_one_task_and_one_shard_when_an_executor_is_killed(
-    shards, broker, new_topic, unique_name, tmp_path, monkeypatch
-):
-    """Several tasks read each batch: for one shard in a job of their own, and for two before a shuffle."""
-    spark = {"executor.extraJavaOptions": SHORT_RUN, "eventLog.dir": tmp_path, "eventLog.enabled": "true"}
-    spark |= {"eventLog.compress": "false", "eventLog.rolling.enabled": "false"}
-    flags = [f"--spark=spark.{name}={value}" for name, value in spark.items()]
-    monkeypatch.setattr(SequencerProcess, "command", (*SequencerProcess.command, *flags))
-    monkeypatch.setattr("harness.spark_process.START_BOUND_S", 600)
-    monkeypatch.setenv("SPARK_LOCAL_IP", "127.0.0.1")
-    topics, checkpoint = (new_topic("a"), new_topic("b")), tmp_path / "c"
-    given = {"topic_by": "key", "shards": shards, "stamps_partitions": 2, "max_events_per_batch": 60_000}
-    settings = settings_for(unique_name("job"), broker.bootstrap_servers, checkpoint, topics=topics, **given)
-    given |= {"domain": settings.domain, "bootstrap_servers": broker.bootstrap_servers, "checkpoint_dir": checkpoint}
-    keys = [f"k{number * number % 23}" for number in range(120_000)]
-
-    def stamped() -> int:
-        return sum(line["events"] for line in job.logged("batch"))
-
-    publish_backlog(broker.bootstrap_servers, topics, keys)  # Each batch is one slice, which tasks read by partitions.
-    with SequencerProcess(**given, topics=",".join(topics), master="local-cluster[2,2,1024]", trigger_ms=5_000) as job:
-        job.until("the backlog is stamped", lambda: stamped() == len(keys))
-        publish_backlog(broker.bootstrap_servers, topics, keys)
-        job.until("a batch of many slices is stamped", lambda: stamped() > len(keys))
-        executors = descendants(job.pid, "CoarseGrainedExecutorBackend")
-        os.kill(max(executors, key=lambda pid: len(descendants(pid, DAEMON))), signal.SIGKILL)
-        publish_backlog(broker.bootstrap_servers, topics, keys)
-        job.until("all events are stamped", lambda: stamped() == 3 * len(keys))
-        assert job.terminate() == 0
-    assert any("Lost executor" in line for line in job.lines)
-    events = [json.loads(line) for path in tmp_path.glob("app-*") for line in path.read_text().splitlines()]
-    stages = [event["Stage Info"] for event in events if event["Event"] == "SparkListenerStageCompleted"]
-    assert [stage for stage in stages[1:] if stage["Number of Tasks"] > 1 and not stage["Parent IDs"]], "they read"
-    assert not job.logged("reading a batch in one task")
-    record, log = DomainRecord.decode((checkpoint / RECORD).read_text(encoding="utf-8"), "here"), read_log(settings)
-    assert len(log.events()) == 3 * len(keys)
-    assert {(one.batch, one.partition): one.digest for one in log.stamped} == {
-        (one.batch, one.partition): one.digest for one in by_engine(settings, record, log, shards=1)[1]
     }

@@ -1,56 +1,88 @@
-"""The number of stages and tasks that Spark uses for a batch."""
+"""The stages and tasks of a trigger: one task for a lone cut, and a task for each cut of a backlog."""
 
-from collections.abc import Callable
-from pathlib import Path
+from collections import Counter
 
 import pytest
+from harness.spark_job import assert_equals_engine, read_log
+from harness.spark_process import uncommit
 from harness.spark_shared import settings_for
-from kafka import KafkaProducer
-from pyspark.sql import SparkSession
 from waiting import wait_until
 
+from totalorder.bench.harness.load import publish_backlog
+from totalorder.errors import Error
 from totalorder.kafka.kafka_python import clients as kafka_clients
-from totalorder.local.broker import LocalBroker
+from totalorder.sequencer.wire.control import Subscribe, encode_request
+from totalorder.streaming.driver import cuts_per_trigger
 from totalorder.streaming.runner import Sequencer
 
 pytestmark = [pytest.mark.broker, pytest.mark.spark]
 BOUND_S = 150.0
 
 
-def stages_of(spark: SparkSession, group: str) -> list[tuple[int, int]]:
-    """Return, for each of a query's jobs, the number of stages and the number of tasks in its last stage.
+def tasks_of(spark, group):
+    """Return the number of tasks in each stage of each of a query's jobs.
 
     A job's group is the run id of its query. Spark forgets the older stages of a session that has had many.
     """
     tracker = spark.sparkContext.statusTracker()
     jobs = [job for at in sorted(tracker.getJobIdsForGroup(group)) if (job := tracker.getJobInfo(at)) is not None]
-    last = [tracker.getStageInfo(max(job.stageIds)) for job in jobs]
-    return [(len(job.stageIds), stage.numTasks) for job, stage in zip(jobs, last, strict=True) if stage is not None]
+    stages = [[tracker.getStageInfo(stage) for stage in sorted(job.stageIds)] for job in jobs]
+    return [tuple(stage.numTasks for stage in of_job) for of_job in stages if all(of_job)]
+
+
+def until_stamped(sequencer, events):
+    wait_until(lambda: sequencer.wait(0) or sequencer.processed.events >= events, "all events", bound_s=BOUND_S)
+
+
+@pytest.mark.usefixtures("no_snapshots")
+def test_a_backlog_gets_a_task_for_each_cut_and_a_lone_cut_one_task(
+    broker, spark, new_topic, unique_name, tmp_path, monkeypatch
+):
+    monkeypatch.setattr(cuts_per_trigger, "count_tasks", lambda _: 4)
+    topics, servers = (new_topic("a", partitions=2), new_topic("b")), broker.bootstrap_servers
+    given = {"topics": topics, "topic_by": "key", "max_events_per_batch": 10}
+    settings = settings_for(unique_name("stages"), servers, tmp_path, **given)
+    keys = [f"k{number * number % 7}" for number in range(36)]
+    request = Subscribe(id="s", generation=1, nonce="n", topics=("k0", "k1", "k4"), lease_s=0, stamps_ends={})
+
+    with Sequencer(settings, spark=spark) as sequencer, kafka_clients.producer(servers) as producer:
+        producer.send(settings.own_topics.control, key=b"s", value=encode_request(request), partition=0)
+        producer.send(topics[0], key=b"k1", value=b"v", timestamp_ms=1).get(30)
+        until_stamped(sequencer, 1)
+        assert set(tasks_of(spark, str(sequencer.query.runId))) == {(1,)}
+
+    publish_backlog(servers, topics, keys)
+    batches = []
+    sequencer = Sequencer(settings, spark=spark)
+    sequencer.on_batch.append(batches.append)
+    with sequencer:
+        until_stamped(sequencer, len(keys))
+        assert tasks_of(spark, str(sequencer.query.runId)) == [(1,), (4, 2)], "the operator, then stamping and writing"
+        assert sum(progress.numInputRows for progress in sequencer.query.recentProgress) == len(keys)
+        assert not spark.sparkContext._jsc.getPersistentRDDs()
+    assert [batch.cuts for batch in batches] == [4] * 4
+
+    uncommit(tmp_path)
+    with Sequencer(settings, spark=spark) as sequencer:
+        until_stamped(sequencer, len(keys))
+    log = read_log(settings)
+    copies = Counter(one.batch for one in log.stamped if one.partition == 0)
+    assert [copies[batch.figures["batch"]] for batch in batches] == [2] * 4
+    assert len(log.events()) == 1 + len(keys)
+    assert_equals_engine(settings, log)
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("shards", "stages", "tasks"), [(1, 1, 1), (2, 2, 2)])
-def test_one_shard_is_one_task_and_more_are_a_shuffle(
-    shards: int,
-    stages: int,
-    tasks: int,
-    broker: LocalBroker,
-    spark: SparkSession,
-    new_topic: Callable[..., str],
-    unique_name: Callable[[str], str],
-    tmp_path: Path,
-) -> None:
-    topic = new_topic("a", partitions=2)
-    settings = settings_for(unique_name("stages"), broker.bootstrap_servers, tmp_path, topics=(topic,), shards=shards)
-    producer: KafkaProducer
-    with Sequencer(settings, spark=spark) as sequencer, kafka_clients.producer(broker.bootstrap_servers) as producer:
-        query = sequencer.query
-        for partition in (0, 1):
-            producer.send(topic, value=b"v", partition=partition)
-        producer.flush()
-        wait_until(lambda: sequencer.processed.events == 2, "2 events processed", bound_s=BOUND_S)
-        mode = query._jsq.streamingQuery().sparkSessionForStream().conf().get("spark.sql.codegen.factoryMode")
-        assert mode == "NO_CODEGEN", "small batches are interpreted"
-    jobs = stages_of(spark, str(query.runId))
-    assert jobs
-    assert set(jobs) == {(stages, tasks)}, jobs
+def test_nothing_is_written_if_a_later_cut_stops_the_job(broker, spark, new_topic, unique_name, tmp_path, monkeypatch):
+    monkeypatch.setattr(cuts_per_trigger, "count_tasks", lambda _: 4)
+    given = {"topics": (new_topic("a"),), "topic_by": "key", "max_events_per_batch": 10}
+    settings = settings_for(unique_name("stages"), broker.bootstrap_servers, tmp_path, **given)
+    publish_backlog(broker.bootstrap_servers, settings.topics, ["k"] * 35 + [None])
+
+    with pytest.raises(Error, match=r"Unroutable events: 1 have .*@35"), Sequencer(settings, spark=spark) as sequencer:
+        until_stamped(sequencer, 35)
+    assert not read_log(settings).stamped
+
+    with Sequencer(settings.model_copy(update={"unroutable": "skip"}), spark=spark) as sequencer:
+        until_stamped(sequencer, 35)
+    assert len(read_log(settings).events()) == 35

@@ -35,12 +35,15 @@ def test_the_default_drains_a_backlog_at_a_high_rate(trigger_ms, rate, cost_us):
         ({"trigger_ms": 3_000}, 0, MAX_EVENTS),
         ({"trigger_ms": 60_000}, 5_000, 100_000),  # Large stamps are slow, and their batches must not grow.
         ({}, 100, 100_000),
-        ({"shards": 4}, 5_000, 400_000),
-        ({"shards": 16, "stamps_partitions": 16}, 5_000, MAX_EVENTS),
-        ({"shards": 4, "max_events_per_batch": 100_000}, 100, 100_000),
         ({"trigger_ms": 3_000, "max_events_per_batch": 100_000}, 100, 100_000),
         ({"trigger_ms": 3_000, "max_events_per_batch": 5_000_000}, 100, 5_000_000),
     ],
 )
-def test_only_the_default_grows_and_only_with_a_trigger_or_shards(more, took_ms, limit):
+def test_only_the_default_grows_and_only_with_a_trigger(more, took_ms, limit):
     assert next_limit(make_settings(**GIVEN, **more), events=100_000, took_ms=took_ms) == limit
+
+
+def test_the_cuts_of_a_backlog_grow_without_a_trigger_unless_the_limit_is_set():
+    took = {"events": 100_000, "took_ms": 1_000, "cuts": 8}
+    assert next_limit(make_settings(**GIVEN), **took) == 400_000
+    assert next_limit(make_settings(**GIVEN, max_events_per_batch=100_000), **took) == 100_000

@@ -1,9 +1,9 @@
-"""Tests against Spark's own hash that each shard's grouping key gets its own shuffle partition."""
+"""Tests against Spark's own hash that each writing task's key gets its own shuffle partition."""
 
 import pytest
 from pyspark.sql import SparkSession
 
-from totalorder.streaming.query.shard_keys import shard_keys, spark_hash
+from totalorder.streaming.query.partition_keys import partition_keys, spark_hash
 
 NUMBERS = [0, 1, 2, 3, 42, 1_000_003, 2**31 - 1]
 
@@ -14,7 +14,7 @@ def test_the_hash_is_sparks(spark: SparkSession) -> None:
     assert [row["h"] for row in rows] == [spark_hash(number) for number in NUMBERS]
 
 
-@pytest.mark.parametrize("shards", [1, 2, 3, 4, 7, 16, 64, 256])
-def test_every_shard_has_a_partition_of_its_own(shards: int) -> None:
-    keys = shard_keys(shards)
-    assert sorted(spark_hash(key) % shards for key in keys) == list(range(shards))
+@pytest.mark.parametrize("tasks", [1, 2, 3, 4, 7, 16, 64, 256])
+def test_every_task_has_a_partition_of_its_own(tasks: int) -> None:
+    keys = partition_keys(tasks)
+    assert sorted(spark_hash(key) % tasks for key in keys) == list(range(tasks))

@@ -14,22 +14,24 @@ from hypothesis import given, settings, strategies as st
 from totalorder.config import make_settings
 from totalorder.errors import Defect, Error
 from totalorder.jobs.spark.worker_errors import WorkerFailure, error_from
-from totalorder.jobs.topics.output_tail import Tail
+from totalorder.jobs.topics.output_tail import OutputTail, Tail
 from totalorder.sequencer.batch import Batch, Row
 from totalorder.sequencer.engine import EngineConfig, initial_state, step
-from totalorder.sequencer.stamper import Stamper
 from totalorder.sequencer.state import State, decode_cold, decode_hot, encode_cold, encode_hot
+from totalorder.sequencer.topic_managers import TopicManagers
 from totalorder.sequencer.wire.control import Answer, Claim, Subscribe, decode_answer, encode_claim, encode_request
 from totalorder.sequencer.wire.stamps_codec import StampsAssembler
-from totalorder.streaming.query.operators import ShardProcessor
-from totalorder.streaming.query.processor import OUTPUT_COLUMNS, ShardPlan, remembered
+from totalorder.streaming.checkpoint.replay import EarlierOutput
+from totalorder.streaming.query.operators import StepProcessor
+from totalorder.streaming.query.processor import OUTPUT_COLUMNS, OperatorPlan, remembered
 from totalorder.streaming.source.batches import CHUNK, TIME_MS
 from totalorder.streaming.source.rows import InitialState, encode_seed
 from totalorder.streaming.source.settings import SourceSettings
 
 DOMAIN = "d"
 CONTROL = "d.control"
-SOURCE = SourceSettings.of(make_settings(topics=("a",), checkpoint_dir="x", domain=DOMAIN), "folder")
+SETTINGS = make_settings(topics=("a",), checkpoint_dir="x", domain=DOMAIN, topic_by="key")
+SOURCE = SourceSettings.of(SETTINGS, "folder")
 
 
 class Value:
@@ -74,19 +76,18 @@ def processor(
     recovered: bool = False,
     claim: int | None = None,
     **more: Any,
-) -> ShardProcessor:
+) -> StepProcessor:
     engine = config(**more)
-    plan = ShardPlan(
+    plan = OperatorPlan(
         config=engine,
-        shard_of={10 + shard: shard for shard in range(engine.shards)},
         starts={},
         source=SOURCE,
-        tails=tails or {},
+        earlier=EarlierOutput(at_start=OutputTail(tails=tails or {}), settings=SETTINGS),
         fail_unroutable=fail,
         is_recovered=recovered,
         claim=claim,
     )
-    made = ShardProcessor(plan)
+    made = StepProcessor(plan)
     made.init(handle)  # type: ignore[arg-type]
     return made
 
@@ -96,8 +97,8 @@ def frame(rows: Sequence[Row], time_ms: int = 1000) -> pd.DataFrame:
     return frame_of([chunk_of(rows)], time_ms)
 
 
-def run(made: ShardProcessor, frames: list[pd.DataFrame], key: int = 10) -> pd.DataFrame:
-    (output,) = made.handleInputRows((np.int32(key),), iter(frames), None)
+def run(made: StepProcessor, frames: list[pd.DataFrame]) -> pd.DataFrame:
+    (output,) = made.handleInputRows((np.int32(0),), iter(frames), None)
     assert list(output.columns) == list(OUTPUT_COLUMNS)
     return output
 
@@ -189,31 +190,26 @@ def test_a_batch_of_claims_alone_writes_nothing_and_is_no_batch() -> None:
     assert handle.parts.kept == kept
 
 
-def seed_frame(states: Sequence[State]) -> pd.DataFrame:
-    """Returns the rows that the first batch of a recovered checkpoint carries to every shard."""
-    rows = [
-        encode_seed(
-            InitialState(shard=state.cold.config.shard, hot=encode_hot(state.hot), cold=encode_cold(state.cold))
-        )
-        for state in states
-    ]
-    return pd.DataFrame({CHUNK: rows, TIME_MS: [1000] * len(rows)})
+def seed_frame(states: Sequence[State], time_ms: int = 1000) -> pd.DataFrame:
+    """Returns the rows with initial states, of which the first batch of a recovered checkpoint carries one."""
+    rows = [encode_seed(InitialState(hot=encode_hot(state.hot), cold=encode_cold(state.cold))) for state in states]
+    return pd.DataFrame({CHUNK: rows, TIME_MS: [time_ms] * len(rows)})
 
 
-def test_a_recovered_checkpoint_goes_on_with_the_states_that_its_first_batch_brings() -> None:
-    batch = Batch.of(1000, events(30))
-    states = [step(initial_state(config(shards=2, shard=shard)), batch, {})[0] for shard in (0, 1)]
-    for shard, state in enumerate(states):
-        handle = Handle()
-        made = processor(handle, recovered=True, shards=2)
-        assert run(made, [seed_frame(states)], 10 + shard).empty
-        _, effects = step(state, Batch.of(2000, events(20, first=30)), {})
-        _, batches = contents(run(made, [frame(events(20, first=30), 2000)], 10 + shard))
-        assert batches == [(stamped.partition, 2, stamped.digest) for stamped in effects.stamps]
-        with pytest.raises(WorkerFailure, match="exactly one initial state and no existing state"):
-            run(made, [seed_frame(states)], 10 + shard)
-        with pytest.raises(WorkerFailure, match="and it received 0"):
-            run(processor(Handle(), recovered=True, shards=2), [seed_frame(states[1 - shard :][:1])], 10 + shard)
+def test_a_recovered_checkpoint_goes_on_with_the_state_that_its_first_batch_brings() -> None:
+    state, _ = step(initial_state(config()), Batch.of(1000, events(30)), {})
+    _, effects = step(state, Batch.of(2000, events(20, first=30)), {})
+    expected = [(stamped.partition, 2, stamped.digest) for stamped in effects.stamps]
+    following = frame(events(20, first=30), 2000)
+
+    made = processor(Handle(), recovered=True)
+    assert run(made, [seed_frame([state])]).empty
+    assert contents(run(made, [following]))[1] == expected
+    with pytest.raises(WorkerFailure, match="exactly one initial state and no existing state"):
+        run(made, [seed_frame([state])])
+    with pytest.raises(WorkerFailure, match="and it received 2"):
+        run(processor(Handle(), recovered=True), [seed_frame([state, state])])
+    assert contents(run(processor(Handle(), recovered=True), [following, seed_frame([state], 2000)]))[1] == expected
 
 
 def test_a_recovered_checkpoint_refuses_missing_or_foreign_state() -> None:
@@ -234,15 +230,13 @@ def test_a_job_whose_domain_was_taken_over_stops_before_it_stamps() -> None:
 
 def figures(output: pd.DataFrame) -> dict[str, Any]:
     """Reads the batch statistics as the query does, by taking the maximum of the column."""
-    found: dict[str, Any] = json.loads(output["figures"].max())
+    (found,) = json.loads(output["figures"].max())
     return found
 
 
-def test_only_shard_0_answers_and_counts() -> None:
+def test_the_statistics_of_a_batch() -> None:
     rows = [*events(9), Row(CONTROL, 0, 0, 903, control=request("s", ["t0"])), Row("all", 0, 9, 950, "")]
-    outputs = [run(processor(Handle(), shards=2), [frame(rows)], key) for key in (10, 11)]
-    assert [len(contents(output)[0]) for output in outputs] == [1, 0]
-    assert figures(outputs[0]) == {
+    assert figures(run(processor(Handle()), [frame(rows)])) == {
         "by_stamps": "s",
         "batch": 1,
         "g_first": 1,
@@ -260,8 +254,6 @@ def test_only_shard_0_answers_and_counts() -> None:
         "asked_at": None,
         "skipped": [],
     }
-    assert (outputs[1]["figures"] == "").all()
-    assert [contents(output)[1][0][0] for output in outputs] == [0, 1]
 
 
 def test_many_unroutable_events_are_counted_and_some_are_named() -> None:
@@ -348,7 +340,7 @@ def test_jobs_own_claim_writes_a_snapshot_after_its_batch() -> None:
     output = run(processor(handle, claim=3), [frame([*claims, *events(3, first=3)])])
     (state,), rest = told(output)
     assert contents(rest) == expected
-    assert json.loads(output.figures[0])["asked_at"] == 6
+    assert json.loads(output.figures[0])[0]["asked_at"] == 6
     assert encode_hot(state.hot) == bytes(handle.parts.kept["hot"])[16:]
     assert handle.parts.kept["hot"][16:] == twin.parts.kept["hot"][16:]
     kept = dict(handle.parts.kept)
@@ -358,7 +350,7 @@ def test_jobs_own_claim_writes_a_snapshot_after_its_batch() -> None:
     assert rest.empty
     assert encode_hot(again.hot) == encode_hot(state.hot)
     assert handle.parts.kept == kept
-    figures = json.loads(output.figures[0])
+    (figures,) = json.loads(output.figures[0])
     assert (figures["batch"], figures["is_batch"], figures["asked_at"], figures["events"]) == (2, False, 9, 0)
     assert figures["g_first"] == figures["g_last"] + 1
 
@@ -373,12 +365,6 @@ def test_a_batch_that_is_on_stamps_is_never_written_with_other_content(
     with pytest.raises(WorkerFailure, match=r"StateError.*batch 2 of stamps partition . has digest .* an old copy"):
         stopped.again(tails, events(3 + more, first=3), time_ms)
     assert stopped.handle.parts.kept == stopped.before
-
-
-def test_a_shard_sees_another_content_also_where_only_another_shard_had_written() -> None:
-    rows, elsewhere = [frame(events(3), 1001)], {1: Tail(batch=1, time_ms=1000, digest="d")}
-    with pytest.raises(WorkerFailure, match=r"batch 1 of stamps partition 1 .* 1000, but the checkpoint gives"):
-        run(processor(Handle(), shards=2, tails=elsewhere), rows, key=10)
 
 
 def test_stamps_that_do_not_continue_the_state_are_an_error() -> None:
@@ -430,19 +416,6 @@ def test_a_cold_state_of_another_moment_is_an_error() -> None:
         run(made, [frame(events(3, first=4))])
 
 
-def test_a_worker_remembers_one_cold_state_of_each_shard() -> None:
-    handles = {10: Handle(), 11: Handle()}
-    for number in range(3):
-        rows = [frame(events(3 + number, first=10 * number))]
-        for key, handle in handles.items():
-            run(processor(handle, shards=2), rows, key)
-    assert remembered.keys() == {("test", 0), ("test", 1)}
-    for shard, key in enumerate(handles):
-        digest, cold = remembered["test", shard]
-        assert cold.config.shard == shard
-        assert bytes(handles[key].parts.kept["hot"]).startswith(digest)
-
-
 def test_damaged_state_is_an_error() -> None:
     handle = Handle()
     run(processor(handle), [frame(events(3))])
@@ -470,7 +443,7 @@ def test_rows_that_bring_no_record_leave_the_state_as_it_is(monkeypatch: pytest.
     handle = Handle()
     run(processor(handle), [frame([Row("a", 0, 0, 1, "a", 7)])])
     kept = {part: bytes(value) for part, value in handle.parts.kept.items()}
-    monkeypatch.setattr("totalorder.streaming.query.processor.chunks_of", lambda *_: iter(()))
+    monkeypatch.setattr("totalorder.streaming.source.rows.chunks_of", lambda *_: iter(()))
     output = run(processor(handle), [frame([Row("a", 0, 1, 1, "a", 7)])])
     assert len(output) == 0
     assert {part: bytes(value) for part, value in handle.parts.kept.items()} == kept
@@ -487,13 +460,13 @@ def test_only_engine_assertions_are_reported_as_defects(
         theirs.setattr("totalorder.streaming.query.processor.step", fail)
         with pytest.raises(AssertionError, match="of theirs"):
             run(made, [frame(events(3))])
-    stamp = Stamper.stamp
+    count = TopicManagers.count
 
-    def stamp_and_skip(stamper: Stamper, **run: Any) -> None:
-        stamp(stamper, **run)
-        stamper.g += 1
+    def count_and_skip(managers: TopicManagers, *run: Any) -> None:
+        count(managers, *run)
+        managers.g += 1
 
-    monkeypatch.setattr(Stamper, "stamp", stamp_and_skip)
+    monkeypatch.setattr(TopicManagers, "count", count_and_skip)
     with pytest.raises(WorkerFailure) as failed:
         run(made, [frame(events(3))])
     found = error_from(str(failed.value))

@@ -65,7 +65,7 @@ class Query:
         return self.kept[-1] if self.kept else None
 
     def finish(self, *batch_ids: int) -> None:
-        self.kept += [Finished(batch_id, json.dumps({"batch": batch_id})) for batch_id in batch_ids]
+        self.kept += [Finished(batch_id, json.dumps([{"batch": batch_id, "events": 1}])) for batch_id in batch_ids]
         del self.kept[:-KEPT_PROGRESS]
 
 
@@ -117,8 +117,11 @@ def test_a_trigger_that_found_nothing_has_the_number_of_the_next_batch() -> None
     assert read(reader) == [4]
 
 
-def test_figures_and_durations_are_handed_on() -> None:
-    reader = ProgressReader(cast(StreamingQuery, Query(Finished(4, '{"batch": 4}'))), lambda: {"longest_ms": 7})
-    (batch,) = reader.read()
-    assert (batch.planned, batch.figures, batch.durations_ms) == (4, {"batch": 4}, {"triggerExecution": 4})
-    assert batch.looks == {"longest_ms": 7}
+def test_each_batch_of_a_trigger_has_its_figures_and_the_triggers_durations() -> None:
+    figures = [{"batch": 8, "events": 3}, {"batch": 9, "events": 2}]
+    reader = ProgressReader(cast(StreamingQuery, Query(Finished(4, json.dumps(figures)))), lambda: {"longest_ms": 7})
+    batches = list(reader.read())
+    assert [batch.figures for batch in batches] == figures
+    for batch in batches:
+        assert (batch.planned, batch.cuts, batch.trigger_events) == (4, 2, 5)
+        assert (batch.durations_ms, batch.looks) == ({"triggerExecution": 4}, {"longest_ms": 7})

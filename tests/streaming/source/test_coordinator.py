@@ -62,14 +62,14 @@ def test_batches_follow_each_other_and_their_cuts_are_public(
     assert cutter.end_after(begin, 1000, 0.01) is begin
     publish(producer, a, 3, partition=1)
     first = next_end(cutter, begin)
-    plans = cutter.shares(begin, first)
+    plans = cutter.plans(begin, first)
     assert [plan.topic_order for plan in plans] == [(b,)]
     assert counted(plans)[a, 1] == first.ends[1][1]
     publish(producer, b, 2)
     second = next_end(cutter, first)
-    assert cutter.shares(first, first) == []
+    assert cutter.plans(first, first) == []
     again = driver.cutter()  # The first process was killed after Spark logged the batch.
-    assert counted(again.shares(first, second)) == counted(cutter.shares(first, second))
+    assert counted(again.plans(first, second)) == counted(cutter.plans(first, second))
     cuts = read_cuts(driver.settings)
     assert sorted(cuts) == [1, 2]
     assert cuts[1].topic_order == (b,)
@@ -95,7 +95,7 @@ def test_restart_continues_after_the_last_batch(
     end, taken = first, 4
     while taken < 15:
         begin, end = end, next_end(cutter, end, most=4)
-        (part,) = counted(cutter.shares(begin, end)).values()
+        (part,) = counted(cutter.plans(begin, end)).values()
         assert 0 < part <= 4
         taken += part
     assert end.ends[1] == (15,)
@@ -119,13 +119,13 @@ def test_topics_and_partitions_join(
     end = begin
     while end.ends.get(2) != (0, 2):
         begin, end = end, next_end(cutter, end)
-    assert counted(cutter.shares(begin, end))[b, 1] <= 2
+    assert counted(cutter.plans(begin, end))[b, 1] <= 2
     kafka_admin.create_partitions({a: 3})
     with kafka_clients.producer(broker.bootstrap_servers) as fresh:  # The other lacks the new partition.
         publish(fresh, a, 1, partition=2)
     while end.ends[1] != (0, 0, 1):
         begin, end = end, cutter.end_after(end, 1000, WAIT_S)
-    assert counted(cutter.shares(begin, end)) == {(a, 2): 1}
+    assert counted(cutter.plans(begin, end)) == {(a, 2): 1}
 
 
 def test_more_partitions_than_a_domain_may_have_are_refused_at_the_start_and_later(
@@ -234,7 +234,7 @@ def test_deleted_topic_is_retired_and_its_replacement_is_a_new_topic(
             publish(fresh, a, 9)
     begin, end = end, next_end(cutter, end)
     assert end.ends == {0: end.ends[0], 1: (3, 0), 2: (1,)}
-    assert counted(cutter.shares(begin, end)) == {(b, 0): 1}
+    assert counted(cutter.plans(begin, end)) == {(b, 0): 1}
     assert driver.handover.take_topics_changed()
     assert not driver.handover.take_topics_changed(), "it is reported once"
     record = driver.record.leaving({driver.record.topic_ids[a]}, "gone")
@@ -243,7 +243,7 @@ def test_deleted_topic_is_retired_and_its_replacement_is_a_new_topic(
     taken: dict[tuple[str, int], int] = {}
     while taken != {(driver.settings.own_topics.control, 0): 1, (b, 0): 1} | ({(a, 0): 9} if again else {}):
         begin, end = end, next_end(cutter, end)
-        for place, count in counted(cutter.shares(begin, end)).items():
+        for place, count in counted(cutter.plans(begin, end)).items():
             taken[place] = taken.get(place, 0) + count
     assert end.ends == {0: (1,), 2: (2,)} | ({3: (9,)} if again else {})
     (told,) = records(broker.bootstrap_servers, driver.settings.own_topics.control)
@@ -273,7 +273,7 @@ def test_planned_batch_runs_without_a_deleted_topic(
     driver.record = driver.record.leaving({driver.record.topic_ids[a]}, "gone")
     driver.handover.give_record(driver.record)
     again = driver.cutter()  # This process finds the batch in Spark's log.
-    assert counted(again.shares(begin, end)) == {(b, 0): 2}
+    assert counted(again.plans(begin, end)) == {(b, 0): 2}
     publish(producer, b, 1)
     after = next_end(again, end)
     assert 1 not in after.ends
@@ -298,7 +298,7 @@ def test_planned_range_is_never_read_from_a_recreated_topic(
         first = next_end(cutter, first)
     publish(producer, a, 3)
     end = next_end(cutter, first)
-    (plan,) = cutter.shares(first, end)
+    (plan,) = cutter.plans(first, end)
     kafka_admin.delete_topics([a])
     kafka_admin.create_topics({a: {"num_partitions": 1}})
     kafka_admin.wait_for_topics([a])
@@ -352,7 +352,7 @@ def test_lost_offsets_are_skipped_in_a_separate_batch_with_a_control_request(
     cutter = driver.cutter()
     end = next_end(cutter, begin)
     assert end.ends == {0: (1,), 1: (7,), 2: (0,)}
-    assert counted(cutter.shares(begin, end)) == {(control, 0): 1}
+    assert counted(cutter.plans(begin, end)) == {(control, 0): 1}
     requests = [parse_request(told.value) for told in records(driver.settings.bootstrap_servers, control)]
     (request,) = requests
     assert isinstance(request, Skip)
@@ -360,11 +360,11 @@ def test_lost_offsets_are_skipped_in_a_separate_batch_with_a_control_request(
     assert (request.begin, request.end) == (3, 7)
     assert read_cuts(driver.settings)[end.cut].ends.tolist() == [1, 7, 0]
     for process in (cutter, driver.cutter()):
-        assert counted(process.shares(begin, end)) == {(control, 0): 1}, "also when it runs again"
+        assert counted(process.plans(begin, end)) == {(control, 0): 1}, "also when it runs again"
         behind = next_end(process, end)
-        found = counted(process.shares(end, behind))
+        found = counted(process.plans(end, behind))
         assert found.items() <= {(a, 0): 2, (b, 0): 1}.items()
-        assert all(list(task.read(plan)) for plan in process.shares(end, behind))
+        assert all(list(task.read(plan)) for plan in process.plans(end, behind))
     again = next_end(driver.cutter(), begin)  # After a kill, the new process reports the loss again.
     assert again.ends == {0: (2,), 1: (7,), 2: (0,)}
 
@@ -376,7 +376,7 @@ def test_lost_offsets_within_a_batch_are_not_read(
     driver = drive([a, b])
     begin, _ = lost_world(driver, producer, kafka_admin, a, b)
     ends = {0: (0,), 1: (9,), 2: (1,)}
-    plans = driver.cutter().shares(begin, BatchEnd(cut=begin.cut + 1, order=0, ends=ends))
+    plans = driver.cutter().plans(begin, BatchEnd(cut=begin.cut + 1, order=0, ends=ends))
     assert counted(plans) == {(a, 0): 2, (b, 0): 1}
     assert [part.slices[-1].end for plan in plans for part in plan.ranges] == [9, 1]
 

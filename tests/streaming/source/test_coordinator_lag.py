@@ -61,6 +61,7 @@ def cutter(
     settings: Settings, brokers: FakeBrokers, handover: SourceMailbox, monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[SourceCoordinator]:
     monkeypatch.setattr("totalorder.streaming.source.coordinator.LogWriter", Nowhere)
+    monkeypatch.setattr("totalorder.streaming.source.cut_publisher.LogWriter", Nowhere)
     slice_log = MemoryLog([])
     monkeypatch.setattr("totalorder.streaming.source.slice_feed.SharedLog", lambda *_, **__: slice_log)
     control, slices = settings.own_topics.control, settings.own_topics.slices
@@ -165,9 +166,9 @@ class Unheard(Nowhere):
 def test_nothing_is_read_before_the_cut_is_acknowledged(cutter: SourceCoordinator) -> None:
     begin = cutter.beginning()
     end = cutter.end_after(begin, 100, WAIT_S)
-    cutter._publisher = Unheard()  # type: ignore[assignment]
+    cutter._publisher._writer = Unheard()  # type: ignore[assignment]
     with pytest.raises(BrokerUnavailable, match="the cut is not acknowledged"):
-        cutter.shares(begin, end)
+        cutter.plans(begin, end)
 
 
 @pytest.mark.slow

@@ -16,6 +16,7 @@ import pyarrow as pa
 import pytest
 from builders.event_topics import whole
 from harness.source_driver import Driver
+from harness.spark_job import read_cuts
 from kafka import KafkaProducer
 from pyspark.sql.datasource import InputPartition
 from pyspark.sql.pandas.serializers import ArrowStreamSerializer
@@ -34,9 +35,8 @@ from totalorder.streaming.checkpoint.offset_log import BatchEnd
 from totalorder.streaming.source.batches import CHUNK
 from totalorder.streaming.source.datasource import CutReader, CutSource, TaskPartition
 from totalorder.streaming.source.prefetch import MAX_EVENTS
-from totalorder.streaming.source.rows import chunks_of, decode_plan, encode_plan, read_share
+from totalorder.streaming.source.rows import chunks_of, encode_plan
 from totalorder.streaming.source.settings import SourceSettings
-from totalorder.streaming.source.shares import joined
 
 pytestmark = pytest.mark.broker
 NewTopic = Callable[..., str]
@@ -101,7 +101,7 @@ def offsets(found: list[Chunk]) -> list[tuple[str, int, int, int]]:
 
 def read_by_a_worker(source: Source, partitions: list[InputPartition]) -> list[Chunk]:
     rows = [row for part in partitions for row in values(source.reader.read(part))]
-    return joined(rows)
+    return [chunk for row in rows for chunk in chunks_of(row, source.settings)]
 
 
 def publish(producer: KafkaProducer, topic: str, count: int) -> None:
@@ -110,16 +110,14 @@ def publish(producer: KafkaProducer, topic: str, count: int) -> None:
     producer.flush(60)
 
 
-@pytest.mark.parametrize("shards", [1, 2])
 def test_a_small_batch_is_handed_over_and_is_the_same_when_it_runs_again(
-    shards: int,
     drive: Callable[..., Driver],
     source: Callable[[Driver], Source],
     new_topic: NewTopic,
     producer: KafkaProducer,
 ) -> None:
     a = new_topic("a")
-    driver = drive([a], shards=shards)
+    driver = drive([a])
     first = source(driver)
     start = first.reader.initialOffset()
     publish(producer, a, 9)
@@ -132,9 +130,8 @@ def test_a_small_batch_is_handed_over_and_is_the_same_when_it_runs_again(
     assert offsets(read_by_a_worker(first, partitions)) == offsets(found), "where Spark has lost the rows"
     again = source(driver)  # Spark only requests partitions from this one, with offsets from its log.
     partitions, rows = again.rows(start, end)
-    assert (rows is None) == (shards > 1), "a plan goes to the one task that stamps, and not to several"
-    for row in rows or ():
-        assert offsets(list(chunks_of(row, again.settings))) == offsets(found)
+    (plan,) = rows
+    assert offsets(list(chunks_of(plan, again.settings))) == offsets(found)
     assert offsets(read_by_a_worker(again, partitions)) == offsets(found)
     assert again.rows(end, end) == ([], None)
     assert first.rows(end, end) == ([], None), "nothing is left of the batch before"
@@ -171,8 +168,8 @@ def read_cold() -> None:
     settings, ends = SourceSettings.decode(sys.argv[1]), json.loads(sys.argv[2])
     for start, end in ends:
         reader = CutReader(settings)
-        plans = [plan for part in reader.partitions(start, end) for plan in part.plans.values()]
-        found = [chunk for plan in plans for chunk in chunks_of(encode_plan(plan), settings)]
+        rows = [row for part in reader.partitions(start, end) for row in part.rows]
+        found = [chunk for row in rows for chunk in chunks_of(row, settings)]
         sys.stdout.write(json.dumps(whole_rows(found)) + "\n")
         reader.stop()
 
@@ -207,84 +204,71 @@ def test_the_same_log_of_sparks_gives_the_same_rows_from_a_cold_worker(
     assert all(warm)
 
 
-def test_first_batch_after_recovery_carries_only_the_initial_states(
+def test_first_batch_after_recovery_carries_only_the_initial_state(
     drive: Callable[..., Driver], source: Callable[[Driver], Source], new_topic: NewTopic, producer: KafkaProducer
 ) -> None:
     a = new_topic("a")
     driver = drive([a])
     publish(producer, a, 9)
     begin = BatchEnd(cut=7, order=0, ends={0: (0,), 1: (4,)})
-    record = replace(driver.handover.record(), recovered=RecoveryPoint(batch=5, begin=begin, seeds=("x", "y")))
+    record = replace(driver.handover.record(), recovered=RecoveryPoint(batch=5, begin=begin, seeds=("x",)))
     driver.handover.give_record(record)
-    driver.handover.give_seeds([b"first", b"second"])
+    driver.handover.give_seed(b"state")
     first = source(driver)
     start = first.reader.initialOffset()
     assert start == begin.encode()
     assert first.reader.latestOffset() == start, "though there are records"
     partitions, rows = first.rows(start, start)
-    assert (len(partitions), rows) == (1, [b"first", b"second"])
+    assert (len(partitions), rows) == (1, [b"state"])
     end = first.next(start)
     assert end["cut"] == 8
     _, rows = first.rows(start, end)
     found = [chunk for row in rows or () for chunk in chunks_of(row, first.settings)]
     assert {offset for *_, offset, _ in offsets(found)} <= set(range(4, 9))
-    driver.handover.folder.joinpath("seed-0").unlink()
-    driver.handover.folder.joinpath("seed-1").unlink()
+    assert source(driver).rows(start, end)[1][0] == b"state", "the first batch can also be one that was planned earlier"
+    driver.handover.folder.joinpath("seed").unlink()
     again = source(driver)
-    assert again.rows(start, start) == ([], None), "a checkpoint that has them is given none"
+    assert again.rows(start, start) == ([], None), "a checkpoint that has it is given none"
 
 
-@pytest.mark.parametrize("tasks", [1, 2])
-def test_a_large_batch_is_read_where_it_is_stamped_or_by_several_tasks(
-    tasks: int,
-    drive: Callable[..., Driver],
-    source: Callable[[Driver], Source],
-    new_topic: NewTopic,
-    producer: KafkaProducer,
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    from totalorder.streaming.source import shares
-
-    monkeypatch.setattr(shares, "_TASK_EVENTS", MAX_EVENTS)
+def test_a_large_batch_is_read_where_it_is_stamped(drive, source, new_topic, producer):
     a, b = new_topic("a"), new_topic("b")
-    made = source(drive([a, b], reading_tasks=tasks))
+    made = source(drive([a, b]))
     start = made.reader.initialOffset()
     for topic in (a, b):
         publish(producer, topic, MAX_EVENTS)
-    end = made.next(start)
-    partitions, rows = made.rows(start, end)
-    assert len(partitions) == tasks
+    partitions, (row,) = made.rows(start, made.next(start))
     every = [(topic, 0, number) for topic in sorted((a, b)) for number in range(MAX_EVENTS)]
     assert [row[:3] for row in offsets(read_by_a_worker(made, partitions))] == every
-    if tasks == 1:
-        assert rows is not None
-        (row,) = rows
-        assert len(row) < 1_000
-        assert [row[:3] for row in offsets(list(chunks_of(row, made.settings)))] == every
-    else:
-        assert rows is None
+    assert len(row) < 1_000
+    assert [row[:3] for row in offsets(list(chunks_of(row, made.settings)))] == every
 
 
-@pytest.mark.parametrize("succeeds", [True, False])
-def test_by_default_the_driver_reads_a_large_batch_for_one_shard(
-    succeeds, drive, source, new_topic, producer, monkeypatch
+@pytest.mark.parametrize(("tasks", "events", "cuts"), [(4, 100, 4), (8, 11, 1), (8, 16, 2), (99, 700, 64), (3, 100, 1)])
+def test_a_backlog_gives_each_task_a_cut_while_half_of_one_waits(
+    tasks, events, cuts, drive, source, new_topic, producer, monkeypatch
 ):
-    def read_on_executors(_, cut, plans):
-        rows = [row for at, plan in enumerate(plans) for row in read_share(decode_plan(plan, made.settings), at, 2)]
-        return rows if succeeds else []
-
-    monkeypatch.setattr("totalorder.streaming.source.shares._TASK_EVENTS", MAX_EVENTS)
-    monkeypatch.setattr(SourceMailbox, "read_on_executors", read_on_executors)
-    driver = drive(topics := [new_topic("a"), new_topic("b")])
-    driver.handover.give_cores(4)
+    asked = []
+    monkeypatch.setattr(SourceMailbox, "read_on_executors", lambda _, __, plans: asked.append(plans) or plans)
+    driver = drive([topic := new_topic()], max_events_per_batch=10)
+    driver.handover.give_tasks(tasks)
+    publish(producer, topic, events)
     made = source(driver)
     start = made.reader.initialOffset()
-    for topic in topics:
-        publish(producer, topic, MAX_EVENTS)
-    (partition,), rows = made.rows(start, made.next(start))
-    by_worker = read_by_a_worker(made, [partition])
-    assert list(map(len, by_worker)) == [MAX_EVENTS, MAX_EVENTS]
-    assert offsets(joined(rows)) == offsets(by_worker) if succeeds else rows is None
+    end = made.next(start)
+    assert len(read_cuts(driver.settings)) <= 1, "only the newest cut can be replaced"
+
+    _, rows = made.rows(start, end)
+    assert made.rows(start, end)[1] == rows
+    found = [offsets(list(chunks_of(row, made.settings))) for row in rows]
+    sizes = [len(cut) for cut in found]
+    assert len(sizes) == cuts
+    assert max(sizes) <= 10
+    assert [row[2] for cut in found for row in cut] == list(range(sum(sizes)))
+    assert list(read_cuts(driver.settings)) == list(range(1, len(sizes) + 1))
+    assert asked == ([rows] if len(sizes) > 1 else []), "the executors read a trigger once"
+    if asked:
+        assert source(driver).rows(start, json.loads(json.dumps(end)))[1] == rows
 
 
 def test_stamping_task_verifies_topic_ids_after_reading(

@@ -46,10 +46,10 @@ def test_chunk_round_trips() -> None:
     assert encode(found) == encode(chunk)
 
 
-@given(st.integers(0, 2**20), st.binary(), st.binary())
-def test_initial_state_round_trips_and_other_rows_are_not_taken_for_one(shard: int, hot: bytes, cold: bytes) -> None:
-    data = encode_seed(InitialState(shard, hot, cold))
-    assert seed_in(data) == InitialState(shard, hot, cold)
+@given(st.binary(), st.binary())
+def test_initial_state_round_trips_and_other_rows_are_not_taken_for_one(hot: bytes, cold: bytes) -> None:
+    data = encode_seed(InitialState(hot, cold))
+    assert seed_in(data) == InitialState(hot, cold)
     assert hot.startswith(data[:5]) or seed_in(hot) is None
     with pytest.raises(StateError, match="is truncated"):
         seed_in(data[: 5 + len(hot) // 2])

@@ -16,7 +16,7 @@ from totalorder.sequencer.wire.cuts import CutsAssembler
 from totalorder.streaming.checkpoint.domain_record import DomainRecord, EventTopic
 from totalorder.streaming.checkpoint.mailbox import SourceMailbox
 from totalorder.streaming.checkpoint.offset_log import MAX_PLACES, BatchEnd
-from totalorder.streaming.source import coordinator, slice_feed
+from totalorder.streaming.source import coordinator, cut_publisher, slice_feed
 from totalorder.streaming.source.coordinator import SourceCoordinator
 from totalorder.streaming.source.sampling.policy import OffsetSample
 from totalorder.streaming.source.settings import SourceSettings
@@ -31,7 +31,7 @@ class Domain:
         self.sizes = {"d.control": 1, "a": 60_000, "b": partitions - 60_001, "d.slices": 1}
         self.reached, self.cuts, self.log, self.sample = np.zeros(partitions, np.int64), [], MemoryLog([]), None
         monkeypatch.setattr(coordinator, "MetadataClient", lambda *_, **__: self)
-        monkeypatch.setattr(coordinator, "LogWriter", lambda *_: self)
+        monkeypatch.setattr(cut_publisher, "LogWriter", lambda *_: self)
         monkeypatch.setattr(slice_feed, "SharedLog", lambda *_, **__: self.log)
         monkeypatch.setattr(slice_feed, "OffsetSampler", self.sampler)
         monkeypatch.setattr(slice_feed, "TopicDiscovery", lambda *_: self)
@@ -101,7 +101,7 @@ def test_a_domain_at_the_limit_is_planned_published_and_replayed(tmp_path, monke
         sizes = []
         while written:
             end = job.end_after(begin, 10**7, 0.0)
-            plans = job.shares(begin, end)
+            plans = job.plans(begin, end)
             taken, written = written[: len(end.times)], written[len(end.times) :]
             expected = np.hstack([(np.full(len(at), number), at, ends) for number, (at, ends) in enumerate(taken)])
             assert np.array_equal(advances_in(plans), expected)
@@ -115,7 +115,7 @@ def test_a_domain_at_the_limit_is_planned_published_and_replayed(tmp_path, monke
         domain.log.values.clear()  # Spark's log alone must suffice.
         again = SourceCoordinator(domain.settings)
         logged = [BatchEnd.decode(json.loads(json.dumps(one.encode())), "the log") for one in (before, end)]
-        assert again.shares(*logged) == plans
+        assert again.plans(*logged) == plans
     finally:
         job.close()
         if again is not None:

@@ -22,7 +22,7 @@ def stamped(source, begin, count):
     def has_all():
         nonlocal begin
         end = source.end_after(begin, LIMIT, 0.1)
-        for chunk in filter(None, map(task.read_sorted, source.shares(begin, end))):
+        for chunk in filter(None, map(task.read_sorted, source.plans(begin, end))):
             topics = np.array([at.topic for at in chunk.sources])[chunk.source]
             events.extend(zip(topics.tolist(), chunk.timestamp_ms.tolist(), strict=True))
         begin = end
@@ -41,7 +41,7 @@ def test_history_after_a_record_that_is_dated_ahead_is_in_timestamp_order(
     if divider == "planner":
         monkeypatch.setattr(division, "split_points", lambda *_, **__: ())
     topics = [new_topic(name) for name in "abc"]
-    driver, producer = drive(topics, reading_tasks=1), Producer({"bootstrap.servers": broker.bootstrap_servers})
+    driver, producer = drive(topics), Producer({"bootstrap.servers": broker.bootstrap_servers})
     now_ms = int(time.time() * 1000)
     wrong_ms = now_ms - 1_000 if "passed" in wrong else now_ms + 1_800_000
     producer.produce(topics[0], b"wrong", timestamp=wrong_ms)

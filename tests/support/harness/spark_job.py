@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
+from pathlib import Path
 from typing import Any
 from zlib import crc32
 
@@ -9,6 +10,7 @@ from kafka import KafkaConsumer, TopicPartition
 from waiting import wait_until
 
 from totalorder.config import Settings
+from totalorder.jobs.storage.files import LocalStore
 from totalorder.kafka.kafka_python import clients as kafka_clients
 from totalorder.sequencer.batch import Batch, Row
 from totalorder.sequencer.engine import initial_state, step
@@ -17,6 +19,8 @@ from totalorder.sequencer.wire.cuts import Cut, CutsAssembler, SlicePart
 from totalorder.sequencer.wire.limits import MAX_CONTROL_BYTES
 from totalorder.sequencer.wire.stamps import Source, StampedBatch
 from totalorder.sequencer.wire.stamps_codec import StampsAssembler
+from totalorder.streaming.checkpoint import runs
+from totalorder.streaming.checkpoint.directory import read_record
 from totalorder.streaming.checkpoint.domain_record import DomainRecord
 
 
@@ -106,6 +110,16 @@ def by_engine(
         answers += effects.answers
         stamped += effects.stamps
     return answers, stamped
+
+
+def assert_equals_engine(settings: Settings, log: DomainLog) -> None:
+    """Check that the job's responses and stamps are those of the pure engine, run in one task."""
+    record = read_record(runs.current(LocalStore(Path(settings.checkpoint_dir.removeprefix("file://")))), "here")
+    answers, stamped = by_engine(settings, record, log)
+    assert sorted({answer.g: answer for answer in log.answers}.items()) == [(answer.g, answer) for answer in answers]
+    assert {(one.batch, one.partition, one.digest, one.checksum) for one in log.stamped} == {
+        (one.batch, one.partition, one.digest, one.checksum) for one in stamped
+    }
 
 
 def _in_slices(cut: Cut, rows: list[Row]) -> Iterator[Row]:
