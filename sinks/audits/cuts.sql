@@ -16,7 +16,11 @@ WITH parts AS (
   )
 ),
 numbers AS (
-  SELECT cut, max_by(incarnation, cuts_offset) AS incarnation FROM cuts GROUP BY cut
+  SELECT cut, incarnation FROM (
+    SELECT cut, max_by(incarnation, cuts_offset) AS incarnation,
+      max(cuts_offset) < max(max(cuts_offset)) OVER (ORDER BY cut) AS is_revoked
+    FROM cuts GROUP BY cut
+  ) WHERE NOT is_revoked
   UNION ALL
   SELECT cut, incarnation FROM baseline WHERE kind = 'cut'
 ),

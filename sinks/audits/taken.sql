@@ -1,9 +1,9 @@
 -- view: taken
 -- title: The offset ranges of each cut, by slice
 -- how: There is one row for each range of each valid cut. If several cuts have the same number, the last is valid, and
---   the earlier ones were planned but never ran.
+--   the earlier ones were planned but never ran. Neither did a cut that precedes the valid one of a lower number.
 WITH last AS (
-  SELECT cut, max(cuts_offset) AS cuts_offset FROM cuts GROUP BY cut
+  SELECT cut, max(max(cuts_offset)) OVER (ORDER BY cut) AS cuts_offset FROM cuts GROUP BY cut
 )
 SELECT counting.cut, part.slice, part.kafka_topic, part.topic_id, part.partition, part.begin_offset, part.end_offset
 FROM (

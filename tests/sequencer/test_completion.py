@@ -1,7 +1,5 @@
 """Recovery completes a trigger of many batches, whatever each partition has of it. `recover` compares the states."""
 
-from dataclasses import replace
-
 import pytest
 from sim.recovery import recover
 from sim.small_domain import Simulation, take
@@ -46,7 +44,7 @@ def answered(sim: Simulation) -> list[int]:
 def test_a_trigger_is_completed_and_its_other_cuts_are_planned_again(cuts, stamps, grants) -> None:
     sim = Simulation()
     subscriber = sim.subscriber("abc", lease_s=0)
-    subscriber.start()
+    assert subscriber.poll(0) is None
     before = sim.sequencer.state.hot.batch
     plan_requests(sim, cuts)
     sim.crash_in_trigger(cuts, limit=2, stamps=stamps, grants=grants)
@@ -84,7 +82,7 @@ def test_a_later_batch_that_cannot_be_reproduced_is_refused() -> None:
 def written_late(sim: Simulation, by_ms: int) -> None:
     """Give the responses the timestamps of a trigger that took long."""
     records = sim.kafka.logs[GRANTS]
-    records[:] = [replace(record, timestamp_ms=record.timestamp_ms + by_ms) for record in records]
+    records[:] = [record._replace(timestamp_ms=record.timestamp_ms + by_ms) for record in records]
 
 
 def test_a_renewal_of_a_lease_from_the_same_trigger_shows_its_time() -> None:

@@ -186,6 +186,15 @@ def test_a_batch_that_names_an_earlier_cut_is_found() -> None:
     assert_found("cuts", through(world, 2), world)
 
 
+def test_the_revoked_cuts_of_a_trigger_that_was_planned_again_are_no_violation() -> None:
+    world = small()
+    last = world["cuts"][-1]
+    revoked = last | {"cut": last["cut"] + 1, "cuts_offset": last["cuts_offset"] + 1}
+    world["cuts"].extend([revoked, last | {"cuts_offset": last["cuts_offset"] + 2, "incarnation": 2}])
+    with DuckAuditor(world.arrow()) as auditor:
+        assert not found(ask_all(auditor, ["cuts"]))
+
+
 def test_a_first_grant_after_deliveries_is_found() -> None:
     world = honest_world([change("r", "a"), *events("aaa"), change("s", "a"), *events("aaa")], batch_size=4)
     world["deliveries"].append(world.find("deliveries", g=2) | {"subscriber": "s", "nonce": "sites:x", "generation": 0})

@@ -74,6 +74,13 @@ def test_all_partitions_are_listed_in_batch_order(run: Run) -> None:
     assert topics == set(TOPICS)
 
 
+def test_a_replay_of_several_batches_does_not_break_the_order(run: Run, kafka: SimKafka) -> None:
+    at = Partition(STAMPS, 0)
+    for record in kafka.logs[at][1:3]:
+        kafka.append(at, value=record.value, headers=record.headers)
+    assert lines_of(run) == every(range(1, BATCHES + 1))
+
+
 def test_max_selects_the_oldest_and_last_the_newest(run: Run, kafka: SimKafka) -> None:
     assert lines_of(run, "--max", "2") == every(range(1, 3))
     assert lines_of(run, "--last", "2") == every(range(BATCHES - 1, BATCHES + 1))

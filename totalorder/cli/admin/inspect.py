@@ -107,13 +107,23 @@ def _partitions(transport: "Transport", topic: str, chosen: int | None) -> list[
 
 
 def _batches(records: Iterator["Record"], domain: str, partition: int) -> Iterator[tuple["StampedBatch", "Record"]]:
-    """Yields each complete batch of a stamps partition with its last record."""
+    """Yields each complete batch of a stamps partition with its last record.
+
+    Exact duplicates of earlier batches are left out, because they would break the order in which partitions are merged.
+    """
     from totalorder.kafka.transport import headers_of
+    from totalorder.sequencer.wire.chain import REMEMBERED_BATCHES
     from totalorder.sequencer.wire.stamps_codec import StampsAssembler
 
     assembler = StampsAssembler(domain=domain, partition=partition)
+    recent: deque[tuple[str, str]] = deque(maxlen=REMEMBERED_BATCHES)
     for record in records:
-        if (batch := assembler.add(record.value, headers_of(record))) is not None:
+        if (batch := assembler.add(record.value, headers_of(record))) is None:
+            continue
+        hashes = batch.digest, batch.checksum
+        if hashes not in recent:
+            recent.append(hashes)
+        if hashes == recent[-1]:
             yield batch, record
 
 

@@ -89,7 +89,7 @@ def _show(report: "Report", *, check: bool) -> None:
     )
     if report.missing_answers or report.missing_stamps:
         print(
-            f"the last batch {'lacks' if check else 'lacked'} {report.missing_answers} responses and the stamps of "
+            f"the last batches {'lack' if check else 'lacked'} {report.missing_answers} responses and the stamps of "
             f"{report.missing_stamps} partitions, which {'would be written' if check else 'are written now'}"
         )
 

@@ -3,10 +3,10 @@
 from datetime import UTC, datetime
 
 import pytest
-from sim.small_domain import Simulation
+from live_delivery.domain import LiveSimulation, drain, values
 
 from totalorder.errors import SequencerUnavailable
-from totalorder.subscriber import Position, Published, Reader
+from totalorder.subscriber import Position, Published
 from totalorder.subscriber.fetch import history
 from totalorder.subscriber.fetch.history import HistoryCheck
 from totalorder.subscriber.fetch.stamps_scanner import StampsScanner
@@ -21,43 +21,38 @@ def ignore(*_) -> None:
     pass
 
 
-def crashed(*attempts: tuple[int, int]) -> Simulation:
+def crashed(*attempts: tuple[int, int]) -> LiveSimulation:
     """One finished batch, and attempts at a trigger with one event for each batch. The job stays down."""
-    sim = Simulation()
+    sim = LiveSimulation()
     sim.publish("a")
     sim.tick(1)
     sim.running = False
     for _ in range(CUTS):
-        sim.tick(1)
         sim.publish("a")
-        sim.sequencer.look()
+        sim.tick(1)
     sim.tick(1)
     for stamps in attempts:
         sim.crash_in_trigger(CUTS, limit=1, stamps=stamps)
     return sim
 
 
-def reader(sim: Simulation, **settings) -> Reader:
-    return Reader(["a"], domain="d", transport=sim.transport(), clock=lambda: sim.now, **settings)
-
-
 @pytest.fixture
-def replaying() -> Simulation:
+def replaying() -> LiveSimulation:
     return crashed((CUTS, CUTS), (REPEATED, REPEATED))
 
 
-def test_the_newest_batch_is_found_before_the_duplicates(replaying: Simulation) -> None:
+def test_the_newest_batch_is_found_before_the_duplicates(replaying: LiveSimulation) -> None:
     assert StampsScanner(replaying.transport(), "d", 2, ignore).newest().batch == 1 + CUTS
 
 
-def test_a_position_that_the_replay_has_not_reached_is_valid(replaying: Simulation) -> None:
+def test_a_position_that_the_replay_has_not_reached_is_valid(replaying: LiveSimulation) -> None:
     start = Position("d", replaying.kafka.ids["d.stamps"], CUTS)
-    with reader(replaying, start=start) as reading:
+    with replaying.reader("a", start=start, live=False) as reading:
         replaying.running = True
         assert reading.poll(60).g == CUTS + 1
 
 
-def test_a_witness_that_the_replay_has_not_reached_is_not_lost(replaying: Simulation, monkeypatch) -> None:
+def test_a_witness_that_the_replay_has_not_reached_is_not_lost(replaying: LiveSimulation, monkeypatch) -> None:
     """Batches of several parts put the first attempt's records beyond those that a search reads."""
     monkeypatch.setattr(history, "_AROUND", 8)
     check, time_ms = HistoryCheck(replaying.transport(), "d", ignore), replaying.sequencer.planned[0].time_ms
@@ -65,11 +60,11 @@ def test_a_witness_that_the_replay_has_not_reached_is_not_lost(replaying: Simula
     assert check.is_lost(Witness(CUTS + 2, time_ms))
 
 
-def test_a_live_reader_starts_while_the_job_is_down(replaying: Simulation) -> None:
-    with reader(replaying, start="now", live=True) as reading:
+def test_a_live_reader_starts_while_the_job_is_down(replaying: LiveSimulation) -> None:
+    with replaying.reader("a", start="now") as reader:
+        drain(reader)
         replaying.publish("a", "new")
-        replaying.sequencer.look()
-        assert reading.poll(5).value == b"new"
+        assert values(drain(reader)) == ["new"]
 
 
 def test_a_time_is_resolved_only_when_its_cut_is_stamped() -> None:
