@@ -1,6 +1,5 @@
 """Turns the CPU times of tasks and processes into work and span. Pure."""
 
-import re
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -19,8 +18,8 @@ Run = dict[str, Any]
 """The figures of one job at one k, as `account` returns them."""
 _FULL, _LAST_FULL = 0.6, 0.95
 """The share of the largest trigger's events that makes one full. The backlog's last may also lack some tasks."""
-_PERIODIC = re.compile(r"totalorder (look|slic|topi|stan|prob|watc)")
-"""The threads that sample offsets, discover topics and watch the job. They run by the clock, whatever the load."""
+_POLLING = ("Driver's Python", "Source's Python", "JVM: Thread")
+"""The starts of the parts that only poll while tasks run. The last serves Python's calls into the JVM."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -39,6 +38,7 @@ class Task:
     stage: int
     label: str
     start_s: float
+    end_s: float
     jvm_s: float
     python_s: float
     shuffled_bytes: int
@@ -89,7 +89,7 @@ def account(triggers: Sequence[Trigger], tasks: Sequence[Task], samples: Sequenc
         "work_s": sum(used.values()),
         "span_s": outside_s + sum(stage["slowest_s"] for stage in stages),
         "serial_s": outside_s + sum(stage["alone_s"] for stage in stages),
-        "periodic_s": sum(seconds for part, seconds in outside.items() if _PERIODIC.search(part)),
+        "polling_s": _polling_s(tasks, samples) / count,
         "compiler_s": compiler_s,
         "collector_s": collector_s,
         "reconciled": sum(in_tasks.values()) / sum(used.get(part, 0.0) for part in in_tasks),
@@ -98,6 +98,19 @@ def account(triggers: Sequence[Trigger], tasks: Sequence[Task], samples: Sequenc
         "stages": stages,
         "outside": {part: round(seconds, 4) for part, seconds in outside.items() if round(seconds, 4)},
     }
+
+
+def _polling_s(tasks: Sequence[Task], samples: Sequence[Sample]) -> float:
+    """Returns the CPU seconds of the polling parts while any task runs. They follow the clock, not the events."""
+    busy: list[list[float]] = []
+    for task in sorted(tasks, key=lambda task: task.start_s):
+        if busy and task.start_s <= busy[-1][1]:
+            busy[-1][1] = max(busy[-1][1], task.end_s)
+        else:
+            busy.append([task.start_s, task.end_s])
+
+    totals = [sum(seconds for part, seconds in used.items() if part.startswith(_POLLING)) for _, used in samples]
+    return float(np.diff(np.interp(busy, [time_s for time_s, _ in samples], totals)).sum())
 
 
 def _stages(tasks: Sequence[Task], triggers: int) -> list[dict[str, Any]]:
@@ -136,6 +149,6 @@ def serial_line(runs: Sequence[Run]) -> tuple[float, float] | None:
     return slope, small["serial_s"] - slope * small["events"]
 
 
-def without_periodic(run: Run) -> Run:
-    """Returns a run's figures without the threads that run by the clock."""
-    return run | {name: run[name] - run["periodic_s"] for name in ("work_s", "span_s", "serial_s")}
+def without_polling(run: Run) -> Run:
+    """Returns a run's figures without the polling while its tasks run."""
+    return run | {name: run[name] - run["polling_s"] for name in ("work_s", "span_s", "serial_s")}

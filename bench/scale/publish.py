@@ -20,7 +20,9 @@ _BLOCK = re.compile(r"(?<=<!-- scale -->\n).*?(?=<!-- /scale -->)", re.DOTALL)
 def page(text: str, data: report.Data) -> str:
     """Returns the page with the tables of these results."""
     totals = [report.totals_table(job, data[job]) for job in report.JOBS if job in data]
-    blocks = map(_markdown, (report.targets_table(data), *totals))
+    blocks = [_markdown(table) for table in (report.targets_table(data), *totals)]
+    if totals:
+        blocks.insert(1, "![Work and span by the number of tasks](scale.png)")
     return _BLOCK.sub(lambda _: "".join(f"\n{block}\n" for block in blocks) + "\n", text)
 
 

@@ -14,7 +14,7 @@ from totalorder.errors import Error, SettingsError
 
 def task(stage, label, start_s, jvm_s, python_s):
     sizes = {"shuffled_bytes": 100, "result_bytes": 10}
-    return Task(stage=stage, label=label, start_s=start_s, jvm_s=jvm_s, python_s=python_s, **sizes)
+    return Task(stage=stage, label=label, start_s=start_s, end_s=start_s + 2.5, jvm_s=jvm_s, python_s=python_s, **sizes)
 
 
 def measured(k=2):
@@ -27,7 +27,7 @@ def measured(k=2):
     per_trigger = {
         account.TASK_THREADS: 2,
         account.WORKERS: 6.5,
-        "totalorder look": 1,
+        "Source's Python": 1,
         account.COMPILER: 7,
         account.COLLECTOR: 3,
     }
@@ -38,8 +38,8 @@ def measured(k=2):
 def test_span_is_the_slowest_task_of_each_stage_and_all_that_no_task_accounts_for():
     run = measured()
 
-    assert run["outside"] == {account.TASK_THREADS: 0.5, "totalorder look": 1}
-    assert account.without_periodic(run)["span_s"] == 5.5
+    assert run["outside"] == {account.TASK_THREADS: 0.5, "Source's Python": 1}
+    assert account.without_polling(run)["span_s"] == 6  # Tasks run for half of the time.
     assert (run["work_s"], run["span_s"], run["serial_s"]) == (9.5, 4 + 1 + 1.5, 1 + 1.5)
     assert (run["compiler_s"], run["collector_s"], run["reconciled"]) == (7, 3, 8 / 8.5)
     assert (run["tasks"], run["shuffled_bytes_per_event"], run["result_bytes_per_event"]) == (2, 3, 0.3)
@@ -69,7 +69,7 @@ def test_the_event_log_is_joined_with_the_workers_times():
         "Result Size": 10,
         "Shuffle Write Metrics": {"Shuffle Bytes Written": 100},
     }
-    info = {"Task ID": 7, "Launch Time": 1_500}
+    info = {"Task ID": 7, "Launch Time": 1_500, "Finish Time": 4_000}
     progress = {"batchId": 3, "timestamp": "1970-01-01T00:00:01.000Z"}
     log = [
         {"Event": "SparkListenerStageSubmitted", "Stage Info": {"Stage ID": 4, "RDD Info": rdds}},
