@@ -20,6 +20,7 @@ from totalorder.streaming.checkpoint.domain_record import DomainRecord
 from totalorder.streaming.checkpoint.mailbox import SourceMailbox
 from totalorder.streaming.checkpoint.replay import EarlierOutput
 from totalorder.streaming.query.columns import FIGURES
+from totalorder.streaming.query.java_sink import for_each_batch
 from totalorder.streaming.query.operators import operator_conf, with_state
 from totalorder.streaming.query.processor import OperatorPlan
 from totalorder.streaming.query.progress import OBSERVED
@@ -53,15 +54,15 @@ def start_query(
     stamped_records = sequence(
         rows, settings, record, source=source, earlier=earlier, signatures=signatures, input_rows=counter
     )
-    return (  # The Kafka sink ignores the statistics column.
+    writer = (  # The Kafka sink ignores the statistics column.
         stamped_records.observe(OBSERVED, F.max(FIGURES).alias(FIGURES))
-        .writeStream.foreachBatch(sink.write)
-        .queryName(f"totalorder {settings.domain}")
+        .writeStream.queryName(f"totalorder {settings.domain}")
         .option("checkpointLocation", checkpoint)
         .outputMode("update")
         .trigger(processingTime=f"{settings.spark_trigger_ms} milliseconds")
-        .start()
     )
+    for_each_batch(writer, spark, sink.write)
+    return writer.start()
 
 
 def sequence(

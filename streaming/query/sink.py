@@ -9,9 +9,11 @@ from py4j.protocol import Py4JError
 from pyspark import RDD, Broadcast, StorageLevel
 from pyspark.errors import PySparkException
 from pyspark.sql import DataFrame, SparkSession
+from pyspark.sql.types import DataType
 
 from totalorder.jobs.spark.worker_errors import explained
 from totalorder.sequencer.wire.signing import Signatures
+from totalorder.streaming.query.java_sink import KafkaSink
 from totalorder.streaming.query.partition_keys import partition_keys
 from totalorder.streaming.query.stages import KAFKA_COLUMNS, ReadCut, read_cut, stamp_cut
 from totalorder.streaming.source.settings import SourceSettings
@@ -49,7 +51,7 @@ class TriggerSink:
         options: Mapping[str, str],
     ) -> None:
         self.failure: Exception | None = None
-        self._spark, self._stamps_partitions, self._options = spark, stamps_partitions, options
+        self._spark, self._stamps_partitions, self._kafka = spark, stamps_partitions, KafkaSink(spark, options)
         self._read_cut = partial(read_cut, source, signatures)
         self._cuts: RDD[ReadCut] | None = None
         self._jobs: Broadcast[bytes] | None = None
@@ -71,13 +73,12 @@ class TriggerSink:
             self.failure = error
             return []
 
-    def write(self, output: DataFrame, _batch: int) -> None:
+    def write(self, output: DataFrame) -> None:
         """Runs the operator, and returns once Kafka has all records of the trigger."""
         try:
             if self.failure is not None:
                 raise self.failure
-            records = output if self._cuts is None else self._stamped(output, self._cuts)
-            records.write.format("kafka").options(**self._options).save()
+            self._kafka.write(output if self._cuts is None else self._stamped(output, self._cuts))
         except Exception as error:
             self.failure = error
             raise _TriggerFailed(explained(error, "the sequencer").what) from None
@@ -97,7 +98,8 @@ class TriggerSink:
         self._jobs = self._spark.sparkContext.broadcast(bytes(rows[0]["value"]))
         keys = partition_keys(min(self._stamps_partitions, cuts.getNumPartitions()))
         routed = cuts.mapPartitionsWithIndex(partial(_routed_records, self._jobs, keys))
-        records = output.sparkSession.createDataFrame(routed, _SCHEMA, verifySchema=False)
+        # The public method would make the job's session the active one.
+        records = self._spark._create_dataframe(routed, DataType.fromDDL(_SCHEMA), None, verifySchema=False)
         return records.repartition(len(keys), _WRITER).sortWithinPartitions(_SEQUENCE)
 
     def _release(self) -> None:
