@@ -5,11 +5,14 @@ More seeds: TOTALORDER_SIM_FROM=1000 TOTALORDER_SIM_TO=2000 pytest tests/simulat
 
 import os
 import traceback
+from functools import partial
 
 import pytest
 from releases.imported import subscriber_of
 from sim.outage_checker import check, check_audits
 from sim.outages import OutageSimulation
+
+from totalorder.sequencer.engine import step
 
 SEEDS = range(int(os.environ.get("TOTALORDER_SIM_FROM", "0")), int(os.environ.get("TOTALORDER_SIM_TO", "200")))
 EARLIER = "0.5.0-b187d39d"
@@ -21,8 +24,10 @@ STEPS = 2_500
 @pytest.mark.parametrize(
     "seeds", [pytest.param(SEEDS[:16], marks=pytest.mark.slow), pytest.param(SEEDS[16:], marks=pytest.mark.long)]
 )
-def test_racing_processes_keep_the_guarantees_without_the_job(seeds, has_earlier, tmp_path):
+def test_racing_processes_keep_the_guarantees_without_the_job(seeds, has_earlier, tmp_path, monkeypatch):
     earlier = subscriber_of(EARLIER, tmp_path) if has_earlier else None
+    if has_earlier:  # The job is upgraded last.
+        monkeypatch.setattr("sim.sequencer.step", partial(step, stamps_version=4))
 
     seeds, early, failed = [seed for seed in seeds if seed % 2 == has_earlier], 0, {}
     for seed in seeds:

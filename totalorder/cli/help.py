@@ -17,7 +17,7 @@ COMMAND_GROUPS = {
         "Audit and measure": "lineage trace audit sql catalog bench",
     },
     "bench": {
-        "The sequencer": "job kernel shards partitions growth bytes order start peers",
+        "The sequencer": "job kernel scale partitions growth bytes order start peers",
         "Delivery": "latency rates subscriber",
         "Other components": "export cdc lineage relay edge federation",
         "Experiments from the papers": "figures sites scribe replication epto",

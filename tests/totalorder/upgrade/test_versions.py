@@ -62,18 +62,21 @@ RELEASED["0.9.0"] = RELEASED["0.8.0"]
 RELEASED["0.10.0"] = RELEASED["0.9.0"]
 RELEASED["0.11.0"] = RELEASED["0.10.0"] | {"sinks/schema.py": 5, "service/bookkeeping/own_topic.py": 1}
 RELEASED["0.12.0"] = RELEASED["0.11.0"] | {"service/history/records.py": 1}
-RELEASED["0.13.0"] = RELEASED["0.12.0"]
+RELEASED["0.13.0"] = RELEASED["0.12.0"] | {
+    "sequencer/wire/stamps_codec.py": 5,
+    "streaming/checkpoint/offset_log.py SEVERAL": 4,
+}
 
 
 def in_code():
-    """Return every module's constant `VERSION` or `…_VERSION` that is a small number."""
+    """Return every module's constant `VERSION`, `…_VERSION` or `SEVERAL` that is a small number."""
     return {
         path.relative_to(ROOT).as_posix().removeprefix("totalorder/") + (f" {name}" if name != "VERSION" else ""): int(
             version
         )
         for folder in PROJECT["tool"]["setuptools"]["package-dir"].values()
         for path in (ROOT / folder).rglob("*.py")
-        for name, version in re.findall(r"^((?:\w+_)?VERSION) = (\d{1,3})$", path.read_text("utf-8"), re.MULTILINE)
+        for name, version in re.findall(r"(?m)^((?:\w+_)?VERSION|SEVERAL) = (\d{1,3})$", path.read_text("utf-8"))
     }
 
 
