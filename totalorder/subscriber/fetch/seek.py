@@ -37,8 +37,8 @@ _NEVER = 2**63 - 1
 _MAX_NAMED = 5
 _MAX_WALKS = 5
 """The maximum number of scans for the earliest position while retention keeps deleting stamps."""
-_MAX_STALE = MAX_CUTS_PER_TRIGGER + 8
-"""More batches than a replaced job writes. After this many consecutive ones, no gap follows in the stamps."""
+_MAX_STALE_TRIGGERS, _MAX_STALE_BATCHES = 8, 2 * MAX_CUTS_PER_TRIGGER
+"""Either is more than a replaced job writes. After this many consecutive ones, no gap follows in the stamps."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -357,8 +357,12 @@ class StartLocator:
                 trimmed.discard(source)
             return False
 
-        for count, _ in enumerate(self.log.walk(marks, self._choice, partitions=self.partitions, after=0, needs=note)):
-            if count >= _MAX_STALE and is_found():
+        triggers = time_ms = 0
+        wholes = self.log.walk(marks, self._choice, partitions=self.partitions, after=0, needs=note)
+        for count, whole in enumerate(wholes):
+            triggers += whole.time_ms != time_ms
+            time_ms = whole.time_ms
+            if (triggers > _MAX_STALE_TRIGGERS or count >= _MAX_STALE_BATCHES) and is_found():
                 self.log.stop()
                 break
         return found[0]
