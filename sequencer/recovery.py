@@ -386,9 +386,13 @@ class Recovery:
         self.in_incarnation(first.incarnation)
 
         after, effects = self.run(_past(self.state, stamped, self.control), self.state, stamps_version=first.version)
+        unsigned = self.control.verdicts.unsigned
+        self._rejected += [one for one in effects.answers if refuses_as_unsigned(one) and one.offset not in unsigned]
+
         made = hashes_of(effects.stamps)
         other = next((one for one in stamped if made.get(one.partition) != (one.digest, one.checksum)), None)
         if other is not None:
+            self.require_rejections(is_finished=False)  # A missing key is the more precise cause.
             raise StateError(
                 f"Replay does not match the stamps: batch {first.batch} of stamps partition {other.partition} does "
                 "not follow from the control topic and the earlier batches",
@@ -404,11 +408,9 @@ class Recovery:
 
         They cannot be written as they are, because their lower bounds on offsets may be lower than the job's were.
         """
-        verdicts = self.control.verdicts
-        self._rejected += [one for one in answers if refuses_as_unsigned(one) and one.offset not in verdicts.unsigned]
         if self.unanswered is not None:
             self.unanswered = replace(self.unanswered, stamps=self.unanswered.stamps + self.last_batch().stamps)
-        elif self.cut >= self.unfinished_cut and not all(map(verdicts.has, answers)):
+        elif self.cut >= self.unfinished_cut and not all(map(self.control.verdicts.has, answers)):
             self.unanswered = self.last_batch()
 
     def last_batch(self) -> Rerun:

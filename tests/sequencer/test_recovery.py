@@ -96,10 +96,11 @@ def test_missing_former_key_never_gives_a_wrong_state(seed: int, keys: tuple[str
 
 
 @pytest.mark.parametrize(("keys", "why"), [((NEW,), "offset 1 .* accepted as signed"), ((), "offset 2 .* as unsigned")])
-def test_missing_key_is_reported_even_if_no_digest_differs(keys: tuple[str, ...], why: str) -> None:
-    """A renewal changes no stamp."""
+@pytest.mark.parametrize("version", [4, 5])
+def test_missing_key_is_reported_even_if_no_digest_differs(keys: tuple[str, ...], why: str, version: int) -> None:
+    """A renewal changes no stamp, and in format 4 no digest."""
     rng, both = random.Random(0), Signatures(keys=(OLD, NEW), domain="d")
-    lost = History(rng, config_of(rng), signatures=both)
+    lost = History(rng, config_of(rng), signatures=both, stamps_version=version)
     subscribe = Subscribe(id="a", generation=1, nonce="n", topics=("T",), lease_s=30, stamps_ends={})
     renew, new = Renew(id="a", generation=1, nonce="n"), Signatures(keys=(NEW,), domain="d").signer("a")
     lost.control = [encode_request(subscribe, new), encode_request(renew, both.signer("a")), encode_request(renew)]

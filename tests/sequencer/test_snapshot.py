@@ -273,7 +273,7 @@ HOT: dict[str, Change] = {
     "digests": lambda state: {0: "f" * 32},
     "owed": lambda state: {len(state.cold.topics): frozenset({0})},
     "rekey": lambda state: frozenset({len(state.cold.topics)}),
-    "opening": lambda state: frozenset(range(len(state.cold.topics))),
+    "opening": lambda state: frozenset({len(state.cold.topics)}),
 }
 COLD: dict[str, Change] = {
     "kafka_topics": lambda state: state.cold.kafka_topics * 2,
