@@ -59,8 +59,8 @@ def records_of(progress: StreamingQueryProgress) -> int:
     figures = row.asDict().get(FIGURES) if row is not None else None
     if not figures:
         return progress.numInputRows
-    counts = json.loads(figures)
-    return int(sum(counts[name] for name in ("events", "controls", "unroutable")))
+    batches = json.loads(figures)
+    return int(sum(counts[name] for counts in batches for name in ("events", "controls", "unroutable")))
 
 
 def whole_batches(batches: Sequence[BatchTime]) -> list[BatchTime]:

@@ -102,22 +102,26 @@ def rate(plan: ScalePlan, _size: Size, other: Path) -> Comparison:
             process = processes.start_program(given["domain"], *command, environment=_OWN_PACKAGE)
 
             def is_done() -> bool:
-                return bool(sum(line["events"] for line in _triggers(process)) >= events)
+                return bool(sum(line["events"] for line in _batches(process)) >= events)
 
             wait_until(is_done, f"Stamping {events:,} events", _TIMEOUT_S, check=processes.check, every_s=1)
             process.terminate()
             processes.dismiss([process], timeout_s=_TIMEOUT_S)
-            return _warm_rate(_triggers(process))
+            return warm_rate(_batches(process))
 
         return alternate(measure, other, plan.trials)
 
 
-def _triggers(process: Process) -> list[dict[str, Any]]:
+def _batches(process: Process) -> list[dict[str, Any]]:
     lines = (json.loads(line) for line in process.log_text().split("\n")[:-1] if line.startswith("{"))
     return [line for line in lines if line.get("event") == "batch"]
 
 
-def _warm_rate(triggers: Sequence[dict[str, Any]]) -> float:
-    """Leaves out the first third of the triggers, in which the job subscribes and the JVM is cold."""
-    warm = triggers[len(triggers) // 3 :]
-    return float(1_000 * sum(line["events"] for line in warm) / sum(line["trigger_ms"] for line in warm))
+def warm_rate(batches: Sequence[dict[str, Any]]) -> float:
+    """Returns the events per second in a job's log lines. The `cuts` batches of a trigger share its duration.
+
+    It leaves out the first third, in which the job subscribes and the JVM is cold.
+    """
+    warm = batches[len(batches) // 3 :]
+    took_ms = sum(line["trigger_ms"] / line.get("cuts", 1) for line in warm)
+    return float(1_000 * sum(line["events"] for line in warm) / took_ms)

@@ -22,7 +22,7 @@ def batch(rows: int, whole_ms: int) -> BatchTime:
 
 
 def test_a_batch_has_the_records_that_the_job_counted_and_else_its_rows() -> None:
-    figures = json.dumps({"batch": 7, "events": 90, "controls": 6, "unroutable": 4, "g_last": 96})
+    figures = json.dumps(2 * [{"events": 45, "controls": 3, "unroutable": 2}])
     observed: list[dict[str, Row]] = [{"figures": Row(figures=figures)}, {"figures": Row(figures=None)}, {}]
     triggers = [SimpleNamespace(observedMetrics=each, numInputRows=3) for each in observed]
     assert [records_of(trigger) for trigger in triggers] == [100, 3, 3]  # type: ignore[arg-type]

@@ -101,6 +101,12 @@ def test_each_target_applies_at_its_own_k_and_in_its_own_direction(tmp_path):
     assert [path.exists() for path in report.plot(tmp_path / "scale.png", data)] == [True]
 
 
+def test_the_batches_of_a_trigger_share_its_duration():
+    cold, batch = {"events": 1, "trigger_ms": 9_000}, {"events": 100, "trigger_ms": 500, "cuts": 2}
+
+    assert against.warm_rate([cold, batch, batch]) == 400
+
+
 def test_the_installations_take_turns_to_go_first():
     values = iter((2, 4, 9, 3))
 
