@@ -6,10 +6,11 @@ Spark runs the source in a separate process on the driver's machine and passes i
 import json
 import os
 import pickle
+import selectors
 import shutil
 import tempfile
-import time
 from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -20,10 +21,11 @@ _RECORD, _FIGURES, _CHANGED = "domain.json", "looks.json", "topics-changed"
 _SEED, _LOGGED_END, _LIMIT = "seed", "logged-end.json", "limit"
 _ALL_LIVE = "all-live"
 READ, TALLIES, _TASKS = "read", "tallies", "tasks"
-_READ_POLL_S = 0.01
 PERMIT_REQUEST, PERMIT = "permit-request", "permit"
-_PERMIT_POLLS, _PERMIT_POLL_S = 300_000, 0.001
-"""The wait counts polls, so that the time for which the process was frozen does not end it."""
+WAIT_S = 0.5
+"""How long `take` waits for a message."""
+_PERMIT_WAITS = 600
+"""The timeout counts waits, so that the time for which the process was frozen does not end it."""
 
 
 class SourceMailbox:
@@ -56,7 +58,9 @@ class SourceMailbox:
 
     def remove(self) -> None:
         """Removes the directory after the query has ended."""
-        shutil.rmtree(self.folder, ignore_errors=True)
+        # Moving it first keeps the threads that use it from adding a file meanwhile.
+        with suppress(OSError):
+            shutil.rmtree(self.folder.rename(f"{self.folder}.removed"), ignore_errors=True)
 
     def give_record(self, record: DomainRecord) -> None:
         """Passes the record to the source. It must already be saved in the checkpoint."""
@@ -123,9 +127,25 @@ class SourceMailbox:
     def put(self, name: str, message: tuple[int, list[bytes]]) -> None:
         """Sends a cut's number with a message of `read_on_executors` or `await_permit`."""
         self._write(name, pickle.dumps(message))
+        with suppress(OSError):  # Nobody is waiting.
+            bell = os.open(self.folder / f"{name}.bell", os.O_WRONLY | os.O_NONBLOCK)
+            try:
+                os.write(bell, b"!")
+            finally:
+                os.close(bell)
 
     def take(self, name: str) -> tuple[int, list[bytes]] | None:
-        """Removes and returns the message that `put` sent last, if there is one."""
+        """Removes and returns the message that `put` sent last, or None if none comes within `WAIT_S`.
+
+        It waits on a named pipe, because polling would keep an idle job busy.
+        """
+        path = self.folder / f"{name}.bell"
+        with suppress(FileExistsError):
+            os.mkfifo(path)
+        with open(os.open(path, os.O_RDWR), "rb", buffering=0) as bell, selectors.DefaultSelector() as selector:
+            selector.register(bell, selectors.EVENT_READ)
+            if not (self.folder / name).exists():
+                selector.select(WAIT_S)
         try:
             taken = (self.folder / name).replace(self.folder / f"{name}.taken")
         except FileNotFoundError:
@@ -142,7 +162,6 @@ class SourceMailbox:
         while self.folder.exists():
             if (response := self.take(TALLIES)) is not None and response[0] == cut:
                 return response[1]
-            time.sleep(_READ_POLL_S)
         return []
 
     def await_permit(self, cut: int) -> None:
@@ -151,11 +170,10 @@ class SourceMailbox:
             return
         self.put(PERMIT_REQUEST, (cut, []))
         objections = [b"the driver could not list the checkpoint in time"]
-        for _ in range(_PERMIT_POLLS):
+        for _ in range(_PERMIT_WAITS):
             if (response := self.take(PERMIT)) is not None and response[0] == cut:
                 objections = response[1]
                 break
-            time.sleep(_PERMIT_POLL_S)
         if objections:
             raise StateError(
                 f"Cut {cut} may not run: {objections[0].decode()}",

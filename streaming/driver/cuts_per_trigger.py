@@ -11,7 +11,7 @@ from pyspark import SparkContext
 from totalorder.jobs.spark.cores import count_cores
 from totalorder.streaming.checkpoint.mailbox import READ, TALLIES, SourceMailbox
 
-_COUNT_EVERY_S, _POLL_S = 2.0, 0.01
+_COUNT_EVERY_S = 2.0
 
 
 def serve(context: SparkContext, mailbox: SourceMailbox, read: Callable[[Sequence[bytes]], list[bytes]]) -> None:
@@ -19,13 +19,12 @@ def serve(context: SparkContext, mailbox: SourceMailbox, read: Callable[[Sequenc
     counted_s = -math.inf
     with suppress(OSError):
         while mailbox.folder.exists():
-            if (request := mailbox.take(READ)) is not None:
-                mailbox.put(TALLIES, (request[0], read(request[1])))
             if time.monotonic() >= counted_s + _COUNT_EVERY_S:
                 counted_s = time.monotonic()
                 with suppress(Py4JError, AttributeError):  # The last is from a stopped session.
                     mailbox.give_tasks(count_tasks(context))
-            time.sleep(_POLL_S)
+            if (request := mailbox.take(READ)) is not None:
+                mailbox.put(TALLIES, (request[0], read(request[1])))
 
 
 def count_tasks(context: SparkContext) -> int:

@@ -3,14 +3,11 @@
 The source requests the permit before Spark runs a task. Its process cannot reach the checkpoint's file system.
 """
 
-import time
 from contextlib import suppress
 
 from totalorder.jobs.spark.worker_errors import explained
 from totalorder.streaming.checkpoint.mailbox import PERMIT, PERMIT_REQUEST, SourceMailbox
 from totalorder.streaming.checkpoint.runs import OwnRun
-
-_POLL_S = 0.003
 
 
 def serve(run: OwnRun, mailbox: SourceMailbox) -> None:
@@ -19,7 +16,6 @@ def serve(run: OwnRun, mailbox: SourceMailbox) -> None:
         while mailbox.folder.exists():
             if (request := mailbox.take(PERMIT_REQUEST)) is not None:
                 mailbox.put(PERMIT, (request[0], _objections(run)))
-            time.sleep(_POLL_S)
 
 
 def _objections(run: OwnRun) -> list[bytes]:

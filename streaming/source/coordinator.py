@@ -191,7 +191,8 @@ class SourceCoordinator:
             return self._end_at_barrier(begin, waiting, planned.end.flat, barriers)
         self._publisher.send(begin, planned.end)
 
-        *earlier, last = planned, *(self._following(planned, limit) if barriers is None else ())
+        following = self._following(planned, limit) if barriers is None else []
+        *earlier, last = [planned, *following]
         end = replace(last.end, earlier=tuple(one.end for one in earlier)) if earlier else last.end
         if not earlier and last.taken <= MAX_EVENTS and (wanted := self._read_plan(begin, end)).ranges:
             self._prefetcher.begin(wanted)
