@@ -69,7 +69,8 @@ def used_between(samples: Sequence[Sample], start_s: float, end_s: float) -> dic
 def account(triggers: Sequence[Trigger], tasks: Sequence[Task], samples: Sequence[Sample]) -> Run:
     """Returns the figures of consecutive triggers. Times are the mean CPU seconds of one trigger.
 
-    Work is the processes' total. All of it that no task accounts for is serial, so nothing can be left out.
+    Work is the processes' total, and all of it that no task accounts for is serial. Polling follows the clock, so the
+    polling while tasks wait for a core is in neither: it is `queued_polling_s`.
     """
     start_s, end_s, count = triggers[0].start_s, triggers[-1].end_s, len(triggers)
     tasks = [task for task in tasks if start_s <= task.start_s <= end_s]
@@ -80,16 +81,19 @@ def account(triggers: Sequence[Trigger], tasks: Sequence[Task], samples: Sequenc
     stages = _stages(tasks, count)
     in_tasks = {TASK_THREADS: sum(one["jvm_s"] for one in stages), WORKERS: sum(one["python_s"] for one in stages)}
     outside = {part: max(0.0, seconds - in_tasks.get(part, 0.0)) for part, seconds in used.items()}
-    outside_s = sum(outside.values())
+    slowest_s = sum(stage["slowest_s"] for stage in stages)
+    polling_s, busy_s = (seconds / count for seconds in _polling(tasks, samples))
+    queued_s = polling_s * max(0.0, 1 - slowest_s / busy_s)
+    outside_s = sum(outside.values()) - queued_s
     return {
         "triggers": count,
         "events": events / count,
         "tasks": max(stage["tasks"] for stage in stages),
         "elapsed_s": (end_s - start_s) / count,
-        "work_s": sum(used.values()),
-        "span_s": outside_s + sum(stage["slowest_s"] for stage in stages),
+        "work_s": sum(used.values()) - queued_s,
+        "span_s": outside_s + slowest_s,
         "serial_s": outside_s + sum(stage["alone_s"] for stage in stages),
-        "polling_s": _polling_s(tasks, samples) / count,
+        "queued_polling_s": queued_s,
         "compiler_s": compiler_s,
         "collector_s": collector_s,
         "reconciled": sum(in_tasks.values()) / sum(used.get(part, 0.0) for part in in_tasks),
@@ -100,8 +104,8 @@ def account(triggers: Sequence[Trigger], tasks: Sequence[Task], samples: Sequenc
     }
 
 
-def _polling_s(tasks: Sequence[Task], samples: Sequence[Sample]) -> float:
-    """Returns the CPU seconds of the polling parts while any task runs. They follow the clock, not the events."""
+def _polling(tasks: Sequence[Task], samples: Sequence[Sample]) -> tuple[float, float]:
+    """Returns the CPU seconds of the polling parts while any task runs, and for how many seconds one does."""
     busy: list[list[float]] = []
     for task in sorted(tasks, key=lambda task: task.start_s):
         if busy and task.start_s <= busy[-1][1]:
@@ -110,7 +114,8 @@ def _polling_s(tasks: Sequence[Task], samples: Sequence[Sample]) -> float:
             busy.append([task.start_s, task.end_s])
 
     totals = [sum(seconds for part, seconds in used.items() if part.startswith(_POLLING)) for _, used in samples]
-    return float(np.diff(np.interp(busy, [time_s for time_s, _ in samples], totals)).sum())
+    polling = np.interp(busy, [time_s for time_s, _ in samples], totals)
+    return float(np.diff(polling).sum()), float(np.diff(busy).sum())
 
 
 def _stages(tasks: Sequence[Task], triggers: int) -> list[dict[str, Any]]:
@@ -149,6 +154,6 @@ def serial_line(runs: Sequence[Run]) -> tuple[float, float] | None:
     return slope, small["serial_s"] - slope * small["events"]
 
 
-def without_polling(run: Run) -> Run:
-    """Returns a run's figures without the polling while its tasks run."""
-    return run | {name: run[name] - run["polling_s"] for name in ("work_s", "span_s", "serial_s")}
+def with_all_polling(run: Run) -> Run:
+    """Returns a run's figures with the polling while its tasks wait for a core."""
+    return run | {name: run[name] + run["queued_polling_s"] for name in ("work_s", "span_s", "serial_s")}

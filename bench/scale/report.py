@@ -7,7 +7,7 @@ from typing import Any
 
 from totalorder.bench.harness.outcome import Table, cell
 from totalorder.bench.harness.plots import Panel, draw
-from totalorder.bench.scale.account import Run, serial_line, without_polling
+from totalorder.bench.scale.account import Run, serial_line, with_all_polling
 
 Data = Mapping[str, Any]
 """The JSON output, with a key for each measured part."""
@@ -84,8 +84,8 @@ def _job_figures(job: str, runs: Sequence[Run]) -> Iterator[Figure]:
     if line := serial_line(runs):
         yield Figure(label=f"{JOBS[job]}: serial µs per event", value=1e6 * line[0], must=0.1, goal=0.03, at_most=True)
         yield Figure(label=f"{JOBS[job]}: serial ms per trigger", value=1e3 * line[1])
-    if line := serial_line(list(map(without_polling, runs))):
-        yield Figure(label=f"{JOBS[job]}: serial µs per event, without polling", value=1e6 * line[0])
+    if line := serial_line(list(map(with_all_polling, runs))):
+        yield Figure(label=f"{JOBS[job]}: serial µs per event, with all polling", value=1e6 * line[0])
 
 
 def _gain(run: Run) -> float:
@@ -109,7 +109,7 @@ _TOTALS: Mapping[str, tuple[Callable[[Run], float], int]] = {
     "Work, ms": (lambda run: 1e3 * run["work_s"], 0),
     "Span, ms": (lambda run: 1e3 * run["span_s"], 0),
     "Of that, serial, ms": (lambda run: 1e3 * run["serial_s"], 0),
-    "Of that, polling while tasks run, ms": (lambda run: 1e3 * run["polling_s"], 0),
+    "Polling while tasks wait for a core, not counted, ms": (lambda run: 1e3 * run["queued_polling_s"], 0),
     "Elapsed on two cores, ms": (lambda run: 1e3 * run["elapsed_s"], 0),
     "CPU per event, µs": (_cpu_us, 2),
     "Shuffled bytes per event": (lambda run: run["shuffled_bytes_per_event"], 2),
@@ -117,7 +117,7 @@ _TOTALS: Mapping[str, tuple[Callable[[Run], float], int]] = {
     "JVM compiler, not counted, ms": (lambda run: 1e3 * run["compiler_s"], 0),
     "JVM garbage collector, not counted, ms": (lambda run: 1e3 * run["collector_s"], 0),
     "Work ÷ span": (_gain, 2),
-    "Work ÷ span without polling": (lambda run: _gain(without_polling(run)), 2),
+    "Work ÷ span with all polling": (lambda run: _gain(with_all_polling(run)), 2),
     "Work ÷ span with a serial collector": (
         lambda run: (run["work_s"] + run["collector_s"]) / (run["span_s"] + run["collector_s"]),
         2,

@@ -39,10 +39,18 @@ def test_span_is_the_slowest_task_of_each_stage_and_all_that_no_task_accounts_fo
     run = measured()
 
     assert run["outside"] == {account.TASK_THREADS: 0.5, "Source's Python": 1}
-    assert account.without_polling(run)["span_s"] == 6  # Tasks run for half of the time.
     assert (run["work_s"], run["span_s"], run["serial_s"]) == (9.5, 4 + 1 + 1.5, 1 + 1.5)
     assert (run["compiler_s"], run["collector_s"], run["reconciled"]) == (7, 3, 8 / 8.5)
     assert (run["tasks"], run["shuffled_bytes_per_event"], run["result_bytes_per_event"]) == (2, 3, 0.3)
+
+
+def test_polling_counts_for_as_long_as_the_slowest_tasks_take():
+    tasks = [task(1, "read", start_s, 0, 2.5) for start_s in (0, 2.5, 5, 7.5)]
+    samples = [(0, {}), (10, {account.WORKERS: 10, "Source's Python": 2})]
+    run = account.account([Trigger(start_s=0, end_s=10, events=1)], tasks, samples)
+
+    assert (run["work_s"], run["span_s"], run["serial_s"]) == (10.5, 3, 0.5)
+    assert account.with_all_polling(run)["span_s"] == 4.5
 
 
 def test_the_first_trigger_and_small_ones_are_not_measured():
