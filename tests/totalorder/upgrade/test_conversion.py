@@ -86,18 +86,23 @@ def test_the_order_is_the_one_that_the_old_subscriber_received(whole):
     assert (whole.journal.subscriptions, whole.journal.discarded_requests) == (4, 1)
 
 
-def test_the_current_engine_reproduces_the_converted_stamps_and_state(whole):
+def test_the_current_engine_reproduces_the_converted_stamps_and_state(whole, monkeypatch):
     requests = ((record.offset, record.value) for record in whole.logs.records[CONTROL])
     answers = [decode_answer(record.value) for record in whole.new("grants")]
     replay = Recovery.from_the_first(
         whole.record.config, whole.record.starts, ControlLog(requests, Verdicts.of(answers))
     )
     log, replayed = StampsLog("shop", 4), []
+
+    def advance(after, effects):
+        replayed.extend(effects.answers)
+        Recovery.advance(replay, after, effects)
+
+    monkeypatch.setattr(replay, "advance", advance)
     for record in whole.new("stamps"):
         log.add(record.partition, record.value, dict(record.headers), record.offset)
     while batch := log.take():
         replay.absorb(batch)  # This compares the digests.
-        replayed += replay.answers
     assert list(replay.state.hot.digests.values()) == whole.journal.digests
     assert replay.state.cold == whole.final.state.cold
     assert replay.state.hot.next_offsets.tolist() == whole.final.state.hot.next_offsets.tolist()
