@@ -113,7 +113,7 @@ def check_delivery(domain, spark, ids=None, **settings):
     return old + new
 
 
-def check_lineage(domain, spark, order):
+def check_lineage(domain, spark, order, repeated=0):
     """Check that the lineage job continues the old tables, and that the audits hold over old and new rows."""
     assert len(read_small(str(domain.tables), "events")) == scenario.IN_TABLES
     assert any(read_small(str(domain.tables), "cuts")["slice_times"].to_pylist()) == (domain.name not in EARLY)
@@ -121,7 +121,7 @@ def check_lineage(domain, spark, order):
     with Lineage(settings, until_caught_up=True, spark=spark) as lineage:
         lineage.wait()
         lineage.check_caught_up()
-    assert (lineage.written.repeated, lineage.written.unusable) == (0, 0)
+    assert (lineage.written.repeated, lineage.written.unusable) == (repeated, 0)
     events = read_small(str(domain.tables), "events").sort_by("g").select(["g", "topic", "n", "partition", "offset"])
     assert [list(each.values()) for each in events.to_pylist()] == [each[:-1] for each in order]
     deliveries = read_small(str(domain.tables), "deliveries").to_pylist()
@@ -244,12 +244,14 @@ def test_the_domain_of_each_release_continues(name, spark, tmp_path, caplog):
             report = upgrade(domain.settings(domain.servers), tables=str(domain.tables), spark=spark, settle_s=0.1)
             assert (report.converted, report.g, report.discarded_requests) == (True, domain.story["order"][-1][0], 1)
             assert schema_versions(domain) == {str(VERSION)}
+        repeated = 0
         if name == NAMES[-1]:  # The batch in which its two shards were killed runs again on their merged state.
             uncommit(domain.checkpoint)
+            repeated = 5  # its four stamps records and its response
         assert history(domain) == domain.story["order"]
         order = check_delivery(domain, spark)
         assert history(domain) == order
-        check_lineage(domain, spark, order)
+        check_lineage(domain, spark, order, repeated)
         if name not in EARLY:
             check_wide(domain, spark)
         if name in WITH_LIVE:

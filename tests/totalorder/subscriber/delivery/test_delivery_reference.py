@@ -114,7 +114,7 @@ class Logs:
 
 @pytest.mark.slow
 @settings(max_examples=150, deadline=None)
-@given(all_histories, st.lists(st.integers(0, 40), max_size=5), st.integers(1, 4), st.integers(0, 2**32))
+@given(all_histories, st.lists(st.integers(0, 40), max_size=5), st.integers(0, 2**32))
 def test_deliveries_match_the_reference_order(items: list[Item], cuts: list[int], seed: int) -> None:
     rng = random.Random(seed)
     logs = Logs(items, [min(cut, len(items)) for cut in cuts], m=1, ghosts=rng)
@@ -132,7 +132,7 @@ def test_deliveries_match_the_reference_order(items: list[Item], cuts: list[int]
 
 @pytest.mark.slow
 @settings(max_examples=100, deadline=None)
-@given(lossless_histories, st.lists(st.integers(0, 40), max_size=5), st.integers(1, 4), st.integers(0, 2**32))
+@given(lossless_histories, st.lists(st.integers(0, 40), max_size=5), st.integers(0, 2**32))
 def test_with_m_2_each_topic_is_whole_and_common_pairs_agree(items: list[Item], cuts: list[int], seed: int) -> None:
     logs = Logs(items, [min(cut, len(items)) for cut in cuts], m=2)
     rng = random.Random(seed)

@@ -300,7 +300,7 @@ tiny = st.fixed_dictionaries(
 
 
 @settings(max_examples=150, deadline=None)
-@given(all_histories, st.integers(1, 4), tiny, seeds)
+@given(all_histories, tiny, seeds)
 def test_matches_the_reference_at_every_step(items: list[Item], limits: dict[str, Any], seed: int) -> None:
     sim = Simulation(items, random.Random(seed), m=1, **limits)
     sim.live()
@@ -312,28 +312,28 @@ def test_matches_the_reference_at_every_step(items: list[Item], limits: dict[str
 
 
 @settings(max_examples=100, deadline=None)
-@given(all_histories, st.integers(1, 4), tiny, seeds)
+@given(all_histories, tiny, seeds)
 def test_matches_the_reference_with_deleted_events(items: list[Item], limits: dict[str, Any], seed: int) -> None:
     sim = Simulation(items, random.Random(seed), m=1, retired=True, **limits)
     sim.live(trims=True)
 
 
 @settings(max_examples=100, deadline=None)
-@given(all_histories, st.integers(1, 4), tiny, seeds)
+@given(all_histories, tiny, seeds)
 def test_matches_the_reference_with_missing_grants(items: list[Item], limits: dict[str, Any], seed: int) -> None:
     sim = Simulation(items, random.Random(seed), m=1, forgotten=True, **limits)
     sim.live()
 
 
 @settings(max_examples=100, deadline=None)
-@given(lossless_histories, st.integers(1, 4), tiny, seeds)
+@given(lossless_histories, tiny, seeds)
 def test_matches_the_reference_with_m_2(items: list[Item], limits: dict[str, Any], seed: int) -> None:
     sim = Simulation(items, random.Random(seed), m=2, **limits)
     sim.live()
 
 
 @settings(max_examples=100, deadline=None)
-@given(all_histories, st.integers(1, 4), tiny, seeds)
+@given(all_histories, tiny, seeds)
 def test_resumes_like_the_reference_from_any_position(items: list[Item], limits: dict[str, Any], seed: int) -> None:
     rng = random.Random(seed)
     first = Simulation(items, rng, m=1, **limits)
