@@ -171,8 +171,8 @@ class Settings(BaseSettings):
     gives the loss a place in the order, so that every subscriber is notified."""
     max_events_per_batch: int = Field(default=100_000, ge=1, le=10_000_000)
     """The approximate maximum number of events in a batch. A trigger takes up to one batch for each executor core. If
-    it is not set, a batch may take 100,000 events, or up to 1,000,000 if a task stamps them within 4 s. Without a
-    backlog, that time is also at most two `trigger_ms`."""
+    it is not set, a batch may take 100,000 events, or what the job stamps in two `trigger_ms` or 4 s if that is more,
+    up to 1,000,000. In a backlog it may take what a task stamps in 4 s, up to 300,000, or more with few topics."""
     look_ms: float = Field(default=5.0, ge=1, le=10_000)
     """The minimum interval between offset samples. A sample reads the end offsets of all partitions, and the events
     between two samples form a slice of the order. The job samples less often if the domain is idle or if sampling would

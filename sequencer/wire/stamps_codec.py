@@ -64,7 +64,7 @@ _CACHED_BYTES = 1 << 18
 """The last record stays unpacked if it has at most this size."""
 _LENGTH = struct.Struct("<I")
 _ROW_COLUMNS = ("topic", "source", "offset", "g", "crc", "keyframe", "entries")
-_ROW_BYTES, _ENTRY_BYTES = 57, 16
+ROW_BYTES, ENTRY_BYTES = 57, 16
 """The memory per row and per entry of StampRows."""
 _ENTRY_COLUMNS = ("entry_topic", "entry_n")
 _SOURCE_COLUMNS = ("source_topic", "source_partition", "end")
@@ -128,7 +128,7 @@ def encode_stamps(stamped: StampedBatch, max_part_bytes: int = MAX_PART_BYTES) -
 
 def bytes_of(rows: StampRows) -> int:
     """Returns the memory used by the stamps, which MAX_BATCH_BYTES limits."""
-    return _ROW_BYTES * len(rows) + _ENTRY_BYTES * len(rows.entry_topic)
+    return ROW_BYTES * len(rows) + ENTRY_BYTES * len(rows.entry_topic)
 
 
 def _cuts(rows: StampRows) -> Iterator[tuple[int, int]]:
@@ -573,7 +573,7 @@ def _as_hostile(value: bytes | None) -> Iterator[bytes]:
 
 
 def _memory_of(directory: Mapping[str, Any]) -> int:
-    return _ROW_BYTES * number(directory["rows"]) + _ENTRY_BYTES * number(directory["entries"])
+    return ROW_BYTES * number(directory["rows"]) + ENTRY_BYTES * number(directory["entries"])
 
 
 def _bytes_of_columns(directory: Mapping[str, Any]) -> int:

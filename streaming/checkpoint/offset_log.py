@@ -18,7 +18,7 @@ import zstandard
 from totalorder.errors import StateError
 from totalorder.jobs.reading.ranges import SliceEnd, SliceEnds
 from totalorder.sequencer.wire.arrays import differences, from_planes, sorted_order, to_planes, width_of
-from totalorder.sequencer.wire.limits import MAX_COUNT, MAX_CUT_ADVANCES
+from totalorder.sequencer.wire.limits import MAX_COUNT, MAX_CUT_ADVANCES, MAX_CUTS_PER_TRIGGER
 
 Ints = npt.NDArray[np.int64]
 
@@ -27,8 +27,6 @@ VERSION = 3
 """Version 3 is version 2 with packed samples. Both come from the slice log. Version 1 is replayed by its own rule."""
 SEVERAL = 4
 """The version of an entry that lists the entries of several cuts."""
-MAX_CUTS = 64
-"""The maximum number of cuts in a trigger."""
 MAX_PLACES = 100_000
 """The maximum number of partitions in a domain."""
 MAX_SAMPLES = 20_000
@@ -321,8 +319,8 @@ def _ints(values: npt.ArrayLike) -> Ints:
 def _listed_cuts(content: Mapping[str, Any]) -> list[Mapping[str, Any]]:
     """Returns the entries that an entry of version `SEVERAL` lists. Raises ValueError."""
     cuts = content.get("cuts")
-    if content.keys() != _FIELDS[SEVERAL] or not isinstance(cuts, list) or not 2 <= len(cuts) <= MAX_CUTS:
-        raise ValueError(f"'cuts' must be its only field, and list 2 to {MAX_CUTS} entries")
+    if content.keys() != _FIELDS[SEVERAL] or not isinstance(cuts, list) or not 2 <= len(cuts) <= MAX_CUTS_PER_TRIGGER:
+        raise ValueError(f"'cuts' must be its only field, and list 2 to {MAX_CUTS_PER_TRIGGER} entries")
     if not all(
         isinstance(one, Mapping) and type(one.get("version")) is int and one["version"] in (2, 3) for one in cuts
     ):

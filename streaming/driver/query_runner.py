@@ -178,8 +178,8 @@ class QueryRunner:
     def _adapt_limit(self, batch: BatchProgress) -> None:
         if self._mailbox is not None and batch.figures["is_batch"]:
             took_ms = batch.durations_ms.get("triggerExecution", 0)
-            events = batch.trigger_events // batch.cuts
-            limit = next_limit(self._settings, events=events, took_ms=took_ms, cuts=batch.cuts)
+            events, topics = batch.trigger_events // batch.cuts, batch.figures["topics"]
+            limit = next_limit(self._settings, events=events, took_ms=took_ms, cuts=batch.cuts, topics=topics)
             if limit != self._mailbox.limit(self._settings.max_events_per_batch):
                 self._mailbox.give_limit(limit)
 

@@ -286,6 +286,7 @@ def _figures(folded: _Folded) -> dict[str, Any]:
         "retired": _of_topics(effects, Retired),
         "skipped": skipped,
         "by_stamps": after.cold.by_stamps,
+        "topics": len(after.cold.topics),
     }
     snapshot = {"is_batch": after is not state, "asked_at": None}
     return {"batch": after.hot.batch, **g, **_counts(effects), **details, **snapshot}

@@ -4,23 +4,21 @@ import logging
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
+from operator import itemgetter
 
 from py4j.protocol import Py4JError
 from pyspark import RDD, Broadcast, StorageLevel
 from pyspark.errors import PySparkException
 from pyspark.sql import DataFrame, SparkSession
-from pyspark.sql.types import DataType
 
 from totalorder.jobs.spark.worker_errors import explained
 from totalorder.sequencer.wire.signing import Signatures
 from totalorder.streaming.query.java_sink import KafkaSink
-from totalorder.streaming.query.partition_keys import partition_keys
-from totalorder.streaming.query.stages import KAFKA_COLUMNS, ReadCut, read_cut, stamp_cut
+from totalorder.streaming.query.stages import ReadCut, Record, read_cut, stamp_cut, write_records
 from totalorder.streaming.source.settings import SourceSettings
 
-_WRITER, _SEQUENCE = "writer", "sequence"
-_ROUTED = KAFKA_COLUMNS | {_WRITER: "int", _SEQUENCE: "bigint"}
-_SCHEMA = ", ".join(f"`{name}` {kind}" for name, kind in _ROUTED.items())
+_Place = tuple[str, int, int, int]
+"""A record's topic and partition, its cut's number in the trigger, and its own number in the cut."""
 
 
 class _TriggerFailed(Exception):
@@ -52,7 +50,7 @@ class TriggerSink:
     ) -> None:
         self.failure: Exception | None = None
         self._spark, self._stamps_partitions, self._kafka = spark, stamps_partitions, KafkaSink(spark, options)
-        self._read_cut = partial(read_cut, source, signatures)
+        self._read_cut, self._write_records = partial(read_cut, source, signatures), partial(write_records, source)
         self._cuts: RDD[ReadCut] | None = None
         self._jobs: Broadcast[bytes] | None = None
         self._job_group = f"totalorder {source.domain} {id(self):x}"
@@ -78,7 +76,10 @@ class TriggerSink:
         try:
             if self.failure is not None:
                 raise self.failure
-            self._kafka.write(output if self._cuts is None else self._stamped(output, self._cuts))
+            if self._cuts is None:
+                self._kafka.write(output)
+            else:
+                self._stamp_and_write(output, self._cuts)
         except Exception as error:
             self.failure = error
             raise _TriggerFailed(explained(error, "the sequencer").what) from None
@@ -91,16 +92,14 @@ class TriggerSink:
             self._spark.sparkContext.cancelJobGroup(self._job_group)
             self._release()
 
-    def _stamped(self, output: DataFrame, cuts: RDD[ReadCut]) -> DataFrame:
-        """Returns the records of all cuts. Those of a Kafka partition are in one task, in order."""
+    def _stamp_and_write(self, output: DataFrame, cuts: RDD[ReadCut]) -> None:
         rows = output.collect()
         assert [row["topic"] for row in rows] == [None], "the operator did not receive the tallies of its trigger"
         self._jobs = self._spark.sparkContext.broadcast(bytes(rows[0]["value"]))
-        keys = partition_keys(min(self._stamps_partitions, cuts.getNumPartitions()))
-        routed = cuts.mapPartitionsWithIndex(partial(_routed_records, self._jobs, keys))
-        # The public method would make the job's session the active one.
-        records = self._spark._create_dataframe(routed, DataType.fromDDL(_SCHEMA), None, verifySchema=False)
-        return records.repartition(len(keys), _WRITER).sortWithinPartitions(_SEQUENCE)
+        writers = min(self._stamps_partitions, cuts.getNumPartitions())
+        placed = cuts.mapPartitionsWithIndex(partial(_placed_records, self._jobs))
+        ordered = placed.repartitionAndSortWithinPartitions(writers, itemgetter(1))  # by Kafka partition
+        ordered.values().foreachPartition(self._write_records)
 
     def _release(self) -> None:
         cuts, jobs, self._cuts, self._jobs = self._cuts, self._jobs, None, None
@@ -114,10 +113,7 @@ def _row(cut: ReadCut) -> bytes:
     return cut.row
 
 
-def _routed_records(
-    jobs: Broadcast[bytes], keys: Sequence[int], number: int, cuts: Iterable[ReadCut]
-) -> Iterator[tuple[object, ...]]:
-    """Yields a cut's records with the key of their writing task and their place in the trigger."""
+def _placed_records(jobs: Broadcast[bytes], number: int, cuts: Iterable[ReadCut]) -> Iterator[tuple[_Place, Record]]:
     (cut,) = cuts
     for at, record in enumerate(stamp_cut(jobs.value, number, cut.events)):
-        yield (*record, keys[record[1] % len(keys)], number << 32 | at)
+        yield (record[0], record[1], number, at), record

@@ -1,17 +1,20 @@
 """The tasks around the stateful operator in a trigger of several cuts (ADR 113), and what they pass to each other.
 
 One task per cut reads and tallies it. The operator folds the tallies and issues a job for each cut. A task beside the
-one that read the cut then stamps it. The events stay on the executors.
+one that read the cut then stamps it. The events stay on the executors. Each Kafka partition is written by one task.
 """
 
 import pickle
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import closing
 from dataclasses import dataclass
+from itertools import groupby
 from typing import Any, NamedTuple
 
 import zstandard
 
 from totalorder.jobs.spark.worker_errors import for_the_driver
+from totalorder.kafka.log.writer import LogWriter, compression_of
 from totalorder.sequencer.stamper import Assignment, stamp
 from totalorder.sequencer.tally import Events, tally
 from totalorder.sequencer.wire.names import DomainTopics
@@ -21,6 +24,8 @@ from totalorder.sequencer.wire.stamps_codec import WireRecord, encode_stamps
 from totalorder.streaming.source.rows import Tallied, batch_of, encode_tallied
 from totalorder.streaming.source.settings import SourceSettings
 
+_AWAITED_BYTES = 100_000
+"""A writing task waits for a record of this size, so that it does not hold all of them in memory."""
 KAFKA_COLUMNS = {
     "topic": "string",
     "partition": "int",
@@ -81,6 +86,20 @@ def stamp_cut(jobs: bytes, number: int, events: Events | None) -> Iterator[Recor
         if job.assignment is not None:
             yield from stamps_records(stamp(job.events or events, job.assignment))
         yield from job.snapshot
+
+
+def write_records(source: SourceSettings, records: Iterable[Record]) -> None:
+    """Writes records that are grouped by Kafka partition. No record is written unless all before it are."""
+    compression = compression_of(source.kafka)
+    with for_the_driver():
+        for (topic, partition), own in groupby(records, lambda record: record[:2]):
+            writer = LogWriter(source.bootstrap_servers, source.kafka, topic, partition, compression=compression)
+            with closing(writer):
+                for _, _, key, value, headers in own:
+                    writer.send(value, [(header["key"], header["value"]) for header in headers], key)
+                    if len(value) >= _AWAITED_BYTES:
+                        writer.await_acknowledged(source.broker_timeout_s)
+                writer.await_acknowledged(source.broker_timeout_s)
 
 
 def stamps_records(stamps: Sequence[StampedBatch]) -> Iterator[Record]:

@@ -34,6 +34,7 @@ from totalorder.kafka.log.writer import LogWriter
 from totalorder.sequencer.wire.control import Retire, Skip, encode_request
 from totalorder.sequencer.wire.cuts import Cut, encode_cut
 from totalorder.sequencer.wire.damage import Damage, skip_of
+from totalorder.sequencer.wire.limits import MAX_CUTS_PER_TRIGGER
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.signing import RETIRE
 from totalorder.sequencer.wire.slices.records import Layout
@@ -42,7 +43,6 @@ from totalorder.settings.control_keys import read_signatures
 from totalorder.streaming.checkpoint.domain_record import ACCEPT_LOSS, CONTROL, EventTopic, changed
 from totalorder.streaming.checkpoint.mailbox import SourceMailbox
 from totalorder.streaming.checkpoint.offset_log import (
-    MAX_CUTS,
     MAX_PLACES,
     BatchEnd,
     SampleColumns,
@@ -224,7 +224,7 @@ class SourceCoordinator:
         """Plans the trigger's other batches. Each is at least half full, because small cuts fetch too much."""
         if not self._is_behind(first, limit):
             return []
-        cuts = min(self._mailbox.tasks(), MAX_CUTS)
+        cuts = min(self._mailbox.tasks(), MAX_CUTS_PER_TRIGGER)
         if cuts == 1 or (cuts < _WORTH_CUTS and limit < _WORTH_EVENTS):
             return []
         known, planned = set(self._gone), [first]

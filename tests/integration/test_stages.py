@@ -1,19 +1,23 @@
 """The stages and tasks of a trigger: one task for a lone cut, and a task for each cut of a backlog."""
 
+import os
 from collections import Counter
 
 import pytest
-from harness.spark_job import assert_equals_engine, read_log
+from harness.spark_job import assert_equals_engine, read_log, records
 from harness.spark_process import uncommit
 from harness.spark_shared import settings_for
 from waiting import wait_until
 
 from totalorder.bench.harness.load import publish_backlog
 from totalorder.errors import Error
+from totalorder.jobs.spark.worker_errors import WorkerFailure
 from totalorder.kafka.kafka_python import clients as kafka_clients
 from totalorder.sequencer.wire.control import Subscribe, encode_request
 from totalorder.streaming.driver import cuts_per_trigger
+from totalorder.streaming.query.stages import write_records
 from totalorder.streaming.runner import Sequencer
+from totalorder.streaming.source.settings import SourceSettings
 
 pytestmark = [pytest.mark.broker, pytest.mark.spark]
 BOUND_S = 150.0
@@ -70,6 +74,16 @@ def test_a_backlog_gets_a_task_for_each_cut_and_a_lone_cut_one_task(
     assert [copies[batch.figures["batch"]] for batch in batches] == [2] * 4
     assert len(log.events()) == 1 + len(keys)
     assert_equals_engine(settings, log)
+
+
+def test_a_writing_task_leaves_no_gap_after_a_rejected_record(broker, new_topic, tmp_path):
+    topic = new_topic("stamps")
+    source = SourceSettings.of(settings_for("d", broker.bootstrap_servers, tmp_path, topics=("a",)), "folder")
+    values = [b"first", os.urandom(2_000_000), b"third"]
+
+    with pytest.raises(WorkerFailure, match=f"could not be written to {topic}"):
+        write_records(source, [(topic, 0, None, value, []) for value in values])
+    assert [record.value for record in records(broker.bootstrap_servers, topic)] == [b"first"]
 
 
 @pytest.mark.long

@@ -46,4 +46,5 @@ def test_only_the_default_grows_and_only_with_a_trigger(more, took_ms, limit):
 def test_the_cuts_of_a_backlog_grow_without_a_trigger_unless_the_limit_is_set():
     took = {"events": 100_000, "took_ms": 1_000, "cuts": 8}
     assert next_limit(make_settings(**GIVEN), **took) == 400_000
+    assert next_limit(make_settings(**GIVEN), **took, topics=1_000) == 300_000, "their stamps may suddenly grow"
     assert next_limit(make_settings(**GIVEN, max_events_per_batch=100_000), **took) == 100_000

@@ -238,6 +238,7 @@ def test_the_statistics_of_a_batch() -> None:
     rows = [*events(9), Row(CONTROL, 0, 0, 903, control=request("s", ["t0"])), Row("all", 0, 9, 950, "")]
     assert figures(run(processor(Handle()), [frame(rows)])) == {
         "by_stamps": "s",
+        "topics": 4,
         "batch": 1,
         "g_first": 1,
         "g_last": 10,

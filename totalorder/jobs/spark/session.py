@@ -380,8 +380,6 @@ def query_conf(settings: Settings) -> dict[str, str]:
         "spark.sql.codegen.wholeStage": "false",
         # Generating code takes about 20 ms per batch, and a batch has only a few rows.
         "spark.sql.codegen.factoryMode": "NO_CODEGEN",
-        # It would run the stamping and the writing of several cuts as two jobs.
-        "spark.sql.adaptive.enabled": "false",
         # Spark renders the plan of every batch for the UI, at this level of detail.
         "spark.sql.ui.explainMode": "simple",
     }
