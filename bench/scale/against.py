@@ -24,7 +24,7 @@ Comparison = dict[str, Any]
 _OWN_PACKAGE = {"PYTHONSAFEPATH": "1"}
 """Keeps an interpreter, and Spark's workers, from importing the package from the working directory."""
 _LATENCY = "rates --trigger-ms auto --parts latency --ways stamps-subscriber --rates 200"
-_CUTS, _TIMEOUT_S = 24, 1_800.0
+_CUTS, _TIMEOUT_S = 36, 1_800.0
 
 
 def version_of(python: Path) -> str:
@@ -85,13 +85,13 @@ def _bench(python: str, words: str) -> Any:
 
 def rate(plan: ScalePlan, _size: Size, other: Path) -> Comparison:
     """Compares the events per second of `totalorder sequence` on the paper's workload. Each trial has a new domain."""
-    events = _CUTS * plan.cuts["paper"]
+    events = _CUTS * plan.first_cut
     with LocalBroker() as broker, Processes() as processes:
         create_topics(broker.bootstrap_servers, [TOPIC], PARTITIONS)
         domains = []
         for name in (f"rate-{number}" for number in range(2 * plan.trials)):
             where = {"bootstrap_servers": broker.bootstrap_servers, "checkpoint_dir": str(processes.folder / name)}
-            domains.append(given := {"domain": name, "topics": TOPIC, **where, **plan.settings("paper")})
+            domains.append(given := {"domain": name, "topics": TOPIC, **where, "topic_by": "key"})
             subscribe(make_settings(**given), plan.subscriptions("paper"))
         plan.publish(broker.bootstrap_servers, events)
 

@@ -37,6 +37,11 @@ class ScalePlan:
     def workload(self) -> Workload:
         return Workload(topics=self.topics, shape=SHAPES[0])
 
+    @property
+    def first_cut(self) -> int:
+        """The size of a cut before it grows."""
+        return min(100_000, self.cuts["paper"])
+
     def triggers_at(self, k: int) -> int:
         """Returns the number of measured triggers."""
         return round(self.triggers * math.sqrt(min(16, max(self.ks)) / min(16, k)))

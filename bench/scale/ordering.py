@@ -21,7 +21,7 @@ _WARM_UP, _CUTS = 4, 16
 def events_per_s(plan: ScalePlan, partitions: int) -> float:
     """Returns the events of the paper's workload that one core orders in a second, by the median cut."""
     state = _subscribed(plan)
-    size, times = plan.cuts["paper"], []
+    size, times = plan.first_cut, []
     for counted in _tallies(plan, state, partitions):
         (state, effects, _), seconds = timed(lambda: engine.fold(state, counted, 0, {}))  # noqa: B023 (called at once)
         assert effects.events == size
@@ -40,7 +40,7 @@ def _subscribed(plan: ScalePlan) -> engine.State:
 
 def _tallies(plan: ScalePlan, state: engine.State, partitions: int) -> list[Tally]:
     """Returns the tallies of consecutive cuts, whose events go to the partitions in rotation."""
-    size, found = plan.cuts["paper"], []
+    size, found = plan.first_cut, []
     zeros = np.zeros(size, dtype=np.int64)
     for cut, topics in enumerate(plan.workload.events((_WARM_UP + _CUTS) * size).reshape(-1, size)):
         offset, source = np.divmod(np.arange(cut * size, (cut + 1) * size), partitions)

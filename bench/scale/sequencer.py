@@ -29,7 +29,7 @@ def measure(plan: ScalePlan, workloads: Sequence[str]) -> dict[str, list[Run]]:
             subscribe(settings, plan.subscriptions(workload))
             return settings
 
-        few = min(total, 4 * plan.cuts["paper"])
+        few = min(total, 4 * plan.first_cut)
         warm_up = domain("warm-up", "single", few, max_events_per_batch=max(1_000, few // 100))
         domains = {(one, k): domain(f"{one}-{k}", one, plan.events(one, k)) for one in workloads for k in plan.ks}
         plan.publish(cluster.servers, total)

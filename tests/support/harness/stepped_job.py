@@ -85,7 +85,7 @@ class SteppedJob:
         self._log("offsets", number, {"batchTimestampMs": time_ms}, end.encode())
 
         chunks = []
-        for plan in self._source.shares(begin, end):
+        for plan in self._source.plans(begin, end):
             chunks += self._source.read_ahead(plan) or task.read(plan)
         if chunks:
             batch = to_batch(chunks, time_ms=time_ms, control_topic=settings.own_topics.control, topic_by="topic")
