@@ -34,7 +34,8 @@ class KafkaSink:
 
 def for_each_batch(writer: DataStreamWriter, spark: SparkSession, function: Callable[[DataFrame], None]) -> None:
     """Makes a query call the function with the output of each trigger."""
-    ensure_callback_server_started(spark.sparkContext._gateway)
+    gateway: Any = spark.sparkContext._gateway
+    ensure_callback_server_started(gateway)
     writer._jwrite.foreachBatch(_Callback(spark, function))
 
 
