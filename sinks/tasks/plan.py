@@ -1,10 +1,11 @@
 """Divides the headings of stamps and receipts into tasks, and finds those whose rows may be in the tables already."""
 
-from collections.abc import Iterator, Mapping, Sequence
+from bisect import bisect_right
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from fractions import Fraction
 from itertools import groupby
 
-from totalorder.sinks import chunking
 from totalorder.sinks.decode import LoggedBatch
 from totalorder.sinks.reading.headings import Heading, Process
 
@@ -16,7 +17,10 @@ TASK_BYTES = 128_000_000
 
 @dataclass(frozen=True, kw_only=True)
 class BatchPlace:
-    """Where a stamps partition has a batch, and the digest that the driver has checked against the chain."""
+    """Where a stamps partition has a batch, and the digest that the driver has checked against the chain.
+
+    The task verifies the whole batch, and builds the part of its rows from `start` to `end`, which are between 0 and 1.
+    """
 
     partition: int
     offset: int
@@ -25,13 +29,15 @@ class BatchPlace:
     incarnation: int
     batch: int
     digest: str
+    start: Fraction
+    end: Fraction
 
     @classmethod
-    def of(cls, logged: LoggedBatch) -> "BatchPlace":
+    def of(cls, logged: LoggedBatch, start: Fraction, end: Fraction) -> "BatchPlace":
         """Leaves out the batch's event partitions, which can be many."""
         of_record = {name: getattr(logged, name) for name in ("offset", "next_offset", "time_ms")}
         of_batch = {name: getattr(logged.stamped, name) for name in ("partition", "incarnation", "batch", "digest")}
-        return cls(**of_record, **of_batch)
+        return cls(**of_record, **of_batch, start=start, end=end)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -65,11 +71,24 @@ def of_events(batches: Sequence[LoggedBatch], orphans: set[tuple[int, int]], cor
 
 
 def _events_tasks(batches: Sequence[LoggedBatch], cores: int) -> list[list[BatchPlace]]:
-    """A batch's stamps partitions stay together, so that each event is read once."""
-    ordered = sorted(batches, key=lambda logged: logged.stamped.batch)
-    wholes = [list(same) for _, same in groupby(ordered, key=lambda logged: logged.stamped.batch)]
-    sizes = [sum(logged.row_bytes for logged in whole) for whole in wholes]
-    return [[BatchPlace.of(logged) for whole in share for logged in whole] for share in _shares(wholes, sizes, cores)]
+    """Divides the batches into tasks of equal size, also in the middle of a batch.
+
+    A task takes the same part of each of a batch's stamps partitions, so that it reads few events of other tasks.
+    """
+    total = sum(logged.row_bytes for logged in batches)
+    tasks: list[list[BatchPlace]] = [[] for _ in range(_task_count(total, cores))]
+    ends = [total * number // len(tasks) for number in range(1, len(tasks) + 1)]
+
+    ordered, start = sorted(batches, key=lambda logged: logged.stamped.batch), 0
+    for whole in (list(same) for _, same in groupby(ordered, key=lambda logged: logged.stamped.batch)):
+        size, taken = sum(logged.row_bytes for logged in whole), 0
+        while taken < size:
+            number = bisect_right(ends, start + taken)
+            until = min(size, ends[number] - start)
+            tasks[number] += [BatchPlace.of(logged, Fraction(taken, size), Fraction(until, size)) for logged in whole]
+            taken = until
+        start += size
+    return tasks
 
 
 def of_deliveries(
@@ -105,13 +124,18 @@ def _overlaps(record: Heading, repeated: Mapping[Process, tuple[int, int]]) -> b
 
 
 def _deliveries_tasks(records: Sequence[Heading], cores: int) -> list[list[Heading]]:
-    return list(_shares(records, [record.row_bytes for record in records], cores))
+    """Divides the records into tasks of equal size. A record goes to the task in which its middle lies."""
+    total = sum(record.row_bytes for record in records)
+    tasks: list[list[Heading]] = [[] for _ in range(_task_count(total, cores))]
+
+    start = 0
+    for record in records:
+        tasks[(start + record.row_bytes // 2) * len(tasks) // total].append(record)
+        start += record.row_bytes
+    return [task for task in tasks if task]
 
 
-def _shares[T](items: Sequence[T], sizes: Sequence[int], cores: int) -> Iterator[list[T]]:
-    """Yields consecutive shares of equal size: one for each core, or as many rounds of them as TASK_BYTES needs."""
-    total = sum(sizes)
-    tasks = cores * max(1, -(-total // (cores * TASK_BYTES)))
-    each = max(-(-total // tasks), MIN_TASK_BYTES)
-    for share in chunking.chunks(range(len(items)), lambda at: sizes[at], each):
-        yield [items[at] for at in share]
+def _task_count(row_bytes: int, cores: int) -> int:
+    """Returns a task for each core, or as many rounds of them as TASK_BYTES needs. Few rows get fewer tasks."""
+    rounds = -(-row_bytes // (cores * TASK_BYTES))
+    return min(cores * rounds, -(-row_bytes // MIN_TASK_BYTES))

@@ -87,8 +87,9 @@ def _batches(own: DomainTopics, task: Sequence[BatchPlace], kafka: Kafka, report
         if stamped is None or stamped.digest != place.digest:
             raise _changed(own.stamps, place.partition, place.offset)
 
-        report.verified[place.partition, place.batch] = len(stamped.rows)
-        yield LoggedBatch(stamped=stamped, time_ms=place.time_ms, offset=place.offset, next_offset=place.next_offset)
+        events = report.verified[place.partition, place.batch] = len(stamped.rows)
+        whole = LoggedBatch(stamped=stamped, time_ms=place.time_ms, offset=place.offset, next_offset=place.next_offset)
+        yield whole.part(int(place.start * events), int(place.end * events))
 
 
 def delivery_rows(

@@ -42,12 +42,53 @@ def test_headings_have_no_stamps_or_receipts():
     assert [heading.fingerprint for heading in stamps] == [record.fingerprint for record in world.logs["stamps"]]
 
 
-def test_each_core_gets_an_equal_share_and_a_batch_stays_in_one_task():
+def test_each_core_gets_an_equal_share():
     executors = executors_after(large_world(), MemoryTables())
     (events,), (deliveries,) = executors.plans.values()
     assert [sorted({place.batch for place in task}) for task in events.new] == [[1, 2], [3, 4], [5, 6]]
     assert [[heading.offset for heading in task] for task in deliveries.new] == [[0, 1], [2, 3], [4, 5]]
     assert events.compared == deliveries.compared == []
+
+
+@pytest.mark.parametrize("batches", [(320,), (7, 200, 1, 112), (16,) * 20])
+def test_the_events_of_one_topic_are_divided_evenly_whatever_their_batches(batches):
+    world, expected, tables = DomainWorld(), MemoryTables(), MemoryTables()
+    for events in batches:
+        world.batch(*[("a", b"1")] * events)
+    one, many = executors_of(world, expected), executors_of(world, tables)
+    one.cores, many.cores = 1, 16
+    for executors, written in ((one, expected), (many, tables)):
+        run_once(world, written, executors=executors)
+
+    (planned,) = many.plans["events"]
+    sizes = [sum(map(len, rows.event_rows(many.own, task, many, rows.Report()))) for task in planned.new]
+    assert len(sizes) == 16
+    assert max(sizes) <= 21
+    assert contents(tables) == contents(expected)
+
+
+@pytest.mark.parametrize("cores", [3, 5, 16, 64])
+def test_every_event_is_written_once_however_its_batch_is_divided(cores):
+    world, tables = large_world(), MemoryTables()
+    executors = executors_of(world, tables)
+    executors.cores = cores
+    run_once(world, tables, executors=executors)
+
+    assert sorted(tables.rows("events").column("g").to_pylist()) == list(range(1, 301))
+    assert sum(tables.rows("batches").column("events").to_pylist()) == 300
+
+
+def test_the_receipts_of_one_subscriber_give_every_core_a_task():
+    world = DomainWorld()
+    world.batch(*[("a", b"1")] * 200)
+    for first in range(1, 200, 10):
+        world.report(world.deliver("r", "a", first=first, count=10))
+    executors = executors_of(world, tables := MemoryTables())
+    executors.cores = 16
+    run_once(world, tables, executors=executors)
+
+    (planned,) = executors.plans["deliveries"]
+    assert sorted(map(len, planned.new)) == [1] * 12 + [2] * 4
 
 
 def test_only_the_records_that_overlap_a_repeated_one_are_compared():
