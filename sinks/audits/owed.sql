@@ -48,13 +48,20 @@ received AS (
   FROM deliveries
   GROUP BY subscriber, kafka_topic, topic_id, partition, offset
 ),
+with_leaps AS (
+  SELECT subscriber, g, kafka_topic = concat(domain, '.stamps') AS is_leap, g div block_size AS block
+  FROM deliveries CROSS JOIN complete
+  WHERE subscriber IN (SELECT subscriber FROM deliveries WHERE kafka_topic = concat(domain, '.stamps'))
+),
+blocks AS (
+  SELECT subscriber, block, lag(last_g, 1, 0) OVER (PARTITION BY subscriber ORDER BY block) AS g_before_block
+  FROM (SELECT subscriber, block, max(g) AS last_g FROM with_leaps GROUP BY subscriber, block)
+),
 leaps AS (
   SELECT subscriber, after_g, g
   FROM (
-    SELECT subscriber, g, kafka_topic = concat(domain, '.stamps') AS is_leap,
-      lag(g, 1, 0) OVER (PARTITION BY subscriber ORDER BY g) AS after_g
-    FROM deliveries
-    WHERE subscriber IN (SELECT subscriber FROM deliveries WHERE kafka_topic = concat(domain, '.stamps'))
+    SELECT subscriber, g, is_leap, coalesce(lag(g) OVER (PARTITION BY subscriber, block ORDER BY g), g_before_block) AS after_g
+    FROM with_leaps JOIN blocks USING (subscriber, block)
   )
   WHERE is_leap
 ),

@@ -12,18 +12,22 @@ WITH reported AS (
     AND coalesce(outcome, '') NOT IN ('filtered', 'unstarted')
 ),
 told AS (
-  SELECT *, concat(topic, '#', n) AS name FROM reported
+  SELECT subscriber, nonce, topic, n, delivery_index, delivered_time, tag, inferred, struct(generation, delivery_index) AS at
+  FROM reported
   WHERE NOT coalesce(generation >= reset_generation AND (inferred OR outcome = 'skipped'), false)
 ),
+wanted AS (
+  SELECT * FROM told WHERE topic = :topic AND n = :n
+),
 neighbours AS (
-  SELECT *, lag(name) OVER one AS before, lead(name) OVER one AS after
-  FROM told
-  WINDOW one AS (PARTITION BY subscriber, coalesce(inferred, false) ORDER BY generation, delivery_index)
+  SELECT wanted.subscriber, wanted.nonce, wanted.at,
+    max_by(concat(told.topic, '#', told.n), told.at) FILTER (WHERE told.at < wanted.at) AS before,
+    min_by(concat(told.topic, '#', told.n), told.at) FILTER (WHERE told.at > wanted.at) AS after
+  FROM told JOIN wanted ON wanted.subscriber = told.subscriber
+  WHERE NOT coalesce(told.inferred OR wanted.inferred, false)
+  GROUP BY wanted.subscriber, wanted.nonce, wanted.at
 )
 SELECT subscriber, delivery_index, CASE WHEN inferred THEN NULL ELSE delivered_time END AS delivered_time,
-  CASE WHEN inferred THEN 'passed; outcome unknown' ELSE tag END AS tag,
-  CASE WHEN inferred THEN NULL ELSE before END AS before,
-  CASE WHEN inferred THEN NULL ELSE after END AS after
-FROM neighbours
-WHERE topic = :topic AND n = :n
+  CASE WHEN inferred THEN 'passed; outcome unknown' ELSE tag END AS tag, before, after
+FROM wanted LEFT JOIN neighbours USING (subscriber, nonce, at)
 ORDER BY delivered_time
