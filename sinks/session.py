@@ -11,6 +11,7 @@ from pyspark.sql import DataFrame, SparkSession
 
 from totalorder.config import make_settings
 from totalorder.jobs.spark import pinned
+from totalorder.jobs.spark.cores import count_cores
 from totalorder.jobs.spark.session import given_name, given_option, quietly, start_session, stop_session
 from totalorder.local.java import SHORT_RUN
 
@@ -18,6 +19,7 @@ INTERPRETED = {"spark.sql.codegen.wholeStage": "false", "spark.sql.codegen.facto
 """Spark settings for small inputs, where compiling a query takes longer than interpreting it."""
 QUICK = {"spark.driver.extraJavaOptions": SHORT_RUN} | INTERPRETED
 """Spark settings for a short session. They halve its CPU time."""
+_DAEMON = "spark.python.daemon.module"
 _EXTENSIONS = "spark.sql.extensions"
 _DELTA = "io.delta.sql.DeltaSparkSessionExtension"
 _DELTA_CATALOG = "org.apache.spark.sql.delta.catalog.DeltaCatalog"
@@ -60,7 +62,8 @@ def start_delta_session(
     Raises EnvironmentProblem if Java or a jar is unavailable, and StartStopped if `stopping` is set before the session
     is ready.
     """
-    conf = {"spark.app.name": given_name() or app_name} | delta_conf() | dict(spark)
+    own = {"spark.app.name": given_name() or app_name, _DAEMON: given_option(_DAEMON) or "totalorder.sinks.daemon"}
+    conf = own | delta_conf() | dict(spark)
     conf = pinned.with_pins(conf, pinned.EVERY_SESSION) | {_EXTENSIONS: _extensions(spark)}
     # A session uses only these sequencer settings. The topic pattern is a required placeholder.
     settings = make_settings(topic_pattern="none", checkpoint_dir=root, master=master, spark=conf, **login)
@@ -71,6 +74,11 @@ def _extensions(spark: Mapping[str, str]) -> str:
     """Returns the platform's SQL extensions, the user's and Delta's, each once."""
     listed = ",".join((given_option(_EXTENSIONS) or "", spark.get(_EXTENSIONS, ""), _DELTA))
     return ",".join(dict.fromkeys(listed.replace(",", " ").split()))
+
+
+def parallelism(spark: SparkSession) -> int:
+    """Returns the number of the executors' cores, or `spark.default.parallelism` if that is larger."""
+    return max(count_cores(spark.sparkContext), int(spark.sparkContext.defaultParallelism))
 
 
 def to_frame(spark: SparkSession, rows: pa.Table) -> DataFrame:

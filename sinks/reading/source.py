@@ -25,6 +25,7 @@ from totalorder.sinks.decode import BEGIN_OTHER_TABLES, LogRecord
 from totalorder.sinks.reading.headings import Heading, deleted, pickled_headings
 from totalorder.sinks.reading.history import restored
 from totalorder.sinks.resume import Marks
+from totalorder.sinks.session import parallelism
 from totalorder.sinks.settings import LineageSettings
 
 Offsets = dict[str, dict[int, int]]
@@ -120,7 +121,7 @@ def stream(spark: SparkSession, settings: LineageSettings, begin: Offsets) -> Da
         reader.option("subscribe", ",".join(sorted(begin)))
         .option("startingOffsets", json.dumps(begin))
         .option("maxOffsetsPerTrigger", settings.batch_records)
-        .option("minPartitions", spark.sparkContext.defaultParallelism)
+        .option("minPartitions", parallelism(spark))
         .option("includeHeaders", "true")
         .load()
     )
@@ -146,7 +147,7 @@ def headings(
     Small headings are collected in the first pass. The records of large ones are fetched from Kafka again, one list at
     a time, which raises EventsLost if one has been deleted meanwhile. `check` is called after each read from Kafka.
     """
-    own = settings.of_sequencer().own_topics
+    own = DomainTopics(domain=settings.domain)
     found = _collected(own, batch, chunking.AT_ONCE_BYTES // settings.batch_records)
     check()
     for topic in (own.cuts, own.stamps, own.grants, own.receipts):

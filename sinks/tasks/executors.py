@@ -16,6 +16,7 @@ from totalorder.sinks.reading.damage import AcceptedDamage
 from totalorder.sinks.reading.events import TaskClient
 from totalorder.sinks.reading.headings import Heading
 from totalorder.sinks.schema import TABLES
+from totalorder.sinks.session import parallelism
 from totalorder.sinks.settings import LineageSettings
 from totalorder.sinks.tables import LineageTables
 from totalorder.sinks.tasks import rows
@@ -55,8 +56,8 @@ class Executors:
 
     @property
     def cores(self) -> int:
-        """The number of tasks that can run at once now."""
-        return int(self._spark.sparkContext.defaultParallelism)
+        """The number of tasks into which a commit is divided now."""
+        return parallelism(self._spark)
 
     def append_events(self, plan: Plan[BatchPlace]) -> Report:
         """Appends the events of the plan's batches."""
