@@ -4,7 +4,7 @@ import io
 import json
 from pathlib import Path
 from typing import Any, cast
-from unittest.mock import Mock
+from unittest.mock import MagicMock
 
 import pytest
 from rich.console import Console
@@ -148,9 +148,7 @@ class Told:
 def told(root: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]) -> Any:
     """`told(verdict, not_judged, args…)` returns the exit code and the output before each audit and after the last."""
 
-    monkeypatch.setattr(
-        session, "start_delta_session", lambda *_args, **_more: Mock(sparkContext=Mock(defaultParallelism=2))
-    )
+    monkeypatch.setattr(session, "start_delta_session", lambda *_args, **_more: MagicMock())
     monkeypatch.setattr(session, "end_session", lambda _spark: None)
     monkeypatch.setenv("COLUMNS", "80")
 

@@ -34,10 +34,11 @@ from totalorder.sinks.audit.query.engine import Engine, Row, StepReporter, with_
 from totalorder.sinks.audit.query.root import READ_ORDER, check_columns, no_table, table_path
 from totalorder.sinks.audit.query.sql_text import Value, bound
 from totalorder.sinks.audit.window import Window
+from totalorder.sinks.decode import RECORD_KEY
 from totalorder.sinks.delta_api import is_table
 from totalorder.sinks.local_reader import read_small
 from totalorder.sinks.schema import PROOFS_NAME, TABLES
-from totalorder.sinks.session import INTERPRETED, to_frame
+from totalorder.sinks.session import INTERPRETED, parallelism, to_frame
 
 SHUFFLE_PARTITIONS = "spark.sql.shuffle.partitions"
 FEW_ROWS = INTERPRETED | {SHUFFLE_PARTITIONS: "1", "spark.sql.adaptive.enabled": "false"}
@@ -52,6 +53,7 @@ _FEW = 20_000
 """The maximum total number of rows for which FEW_ROWS applies."""
 _TIME_ZONE = "spark.sql.session.timeZone"
 _TASKS_PER_CORE = 3
+_LARGE = ("events", "deliveries")
 _FIND_CYCLE = "find_circle"
 _NESTED = (ArrayType, MapType, StructType)
 _CAST_TO_STRING = (
@@ -93,7 +95,11 @@ class SparkEngine(Engine):
         names = [name for name in READ_ORDER if name in words]
         if not self._read_if_small(root, names):
             for name in names:
-                open_table(self._spark, root, name, self._window).createOrReplaceTempView(name)
+                frame = open_table(self._spark, root, name, self._window)
+                if name in _LARGE and "complete" in words:
+                    # Every audit then gets even tasks, however few the files are, and most joins need no shuffle.
+                    frame = frame.repartition(*RECORD_KEY)
+                frame.createOrReplaceTempView(name)
             if len(names) > 1:  # Cache them, so that all queries see the same rows.
                 self._cached = names
                 for name in names:
@@ -176,10 +182,14 @@ class SparkEngine(Engine):
 
 
 def shuffle_conf(spark: SparkSession, chosen: Mapping[str, str]) -> dict[str, str]:
-    """Returns the audits' number of shuffle partitions: a few for each core, unless the user has `chosen` one."""
-    return {
-        SHUFFLE_PARTITIONS: chosen.get(SHUFFLE_PARTITIONS, str(_TASKS_PER_CORE * spark.sparkContext.defaultParallelism))
+    """Returns the settings that divide the audits among the cores. Values that the user has `chosen` come first."""
+    own = {
+        SHUFFLE_PARTITIONS: str(_TASKS_PER_CORE * parallelism(spark)),
+        # Spark would not broadcast a table with few keys, such as one subscriber's grants. One task would then join all
+        # of that subscriber's rows.
+        "spark.sql.adaptive.nonEmptyPartitionRatioForBroadcastJoin": "0",
     }
+    return {name: chosen.get(name, value) for name, value in own.items()}
 
 
 def _readable(frame: DataFrame) -> DataFrame:
