@@ -138,4 +138,4 @@ def _deliveries_tasks(records: Sequence[Heading], cores: int) -> list[list[Headi
 def _task_count(row_bytes: int, cores: int) -> int:
     """Returns a task for each core, or as many rounds of them as TASK_BYTES needs. Few rows get fewer tasks."""
     rounds = -(-row_bytes // (cores * TASK_BYTES))
-    return min(cores * rounds, -(-row_bytes // MIN_TASK_BYTES))
+    return min(cores * rounds, max(1, row_bytes // MIN_TASK_BYTES))
