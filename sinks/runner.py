@@ -93,6 +93,8 @@ SPARK = {
     "spark.sql.streaming.minBatchesToRetain": "2",
     "spark.sql.streaming.forceDeleteTempCheckpointLocation": "true",
     "spark.sql.ui.explainMode": "simple",
+    # A micro-batch has a session of its own. With isolation, each session would start its own Python daemon.
+    "spark.sql.artifact.isolation.enabled": "false",
     # VACUUM uses this many tasks to list a table's files. The default is 10,000.
     "spark.sql.sources.parallelPartitionDiscovery.parallelism": "4",
 }
@@ -125,6 +127,7 @@ class Lineage:
         """The duration of the last batch."""
         self.audit: ContinuousAudit | None = None
         """The audits that run beside the job, once it has started with the setting `audit`."""
+        self._shared = settings.of_sequencer()  # Validating them takes milliseconds, so no batch repeats it.
         self._until_caught_up = until_caught_up
         self._given_spark = spark
         self._log = structlog.get_logger().bind(domain=settings.domain)
@@ -187,9 +190,9 @@ class Lineage:
         else:
             check_session(self._given_spark)
         fd = self._ends.enter_context(_lock(Path(settings.root))).fd if settings.is_local else None
-        topics = TopicAdmin(settings.of_sequencer(), reads_configs=False)
+        topics = TopicAdmin(self._shared, reads_configs=False)
         self._ends.callback(topics.close)
-        own = settings.of_sequencer().own_topics
+        own = self._shared.own_topics
         facts = self._retried(lambda: topics.facts((own.cuts, own.stamps, own.grants, own.receipts)))
         source.check_present(settings.domain, facts)
         with contextlib.suppress(Stopped, StartStopped):
@@ -239,7 +242,7 @@ class Lineage:
 
     def _check_kafka(self) -> None:
         """Checks that Kafka was not restored, and reads which damage has been accepted."""
-        with LogReader.of(self.settings.of_sequencer()) as log:
+        with LogReader.of(self._shared) as log:
             self._history.check(log)
             self._damage.refresh(log)
 
@@ -258,7 +261,7 @@ class Lineage:
         if records > self.settings.batch_records:
             return False
         counts = {name: len(topic.latest) for name, topic in facts.items()}
-        newest = self._retried(lambda: read_written(self.settings.of_sequencer(), counts)).stamped
+        newest = self._retried(lambda: read_written(self._shared, counts)).stamped
         return newest is None or (newest.g or 0) <= _FEW_EVENTS
 
     def wait(self, timeout_s: float | None = None) -> bool:
@@ -478,7 +481,7 @@ class Lineage:
             raise
 
     def _write_topic(self, topic: str, records: Sequence[Heading], written: RowCounts) -> None:
-        own = self.settings.of_sequencer().own_topics
+        own = self._shared.own_topics
         write: dict[str, Callable[[Sequence[Heading], RowCounts], None]] = {
             own.cuts: self._writer.write_cuts,
             own.stamps: self._writer.write_stamps,
