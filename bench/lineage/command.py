@@ -3,9 +3,12 @@
 One domain with one subscriber gets a small backlog and then a large one. Each is ordered, delivered and recorded.
 The command has its default settings, and its time includes its start. So does that of the baseline, a plain Spark copy
 of the same events into Delta. The driver's CPU time for each further event limits the job on any cluster.
+At full size, each figure is the median of three trials on the same backlog.
 """
 
+import shutil
 from pathlib import Path
+from statistics import median
 from typing import Any
 
 from deltalake import DeltaTable
@@ -35,7 +38,7 @@ def run(request: Request) -> Outcome:
     """Measures both backlogs. Raises Error unless the tables then have each event and its delivery."""
     large = request.size.pick(smoke=2_000, quick=1_000_000, full=2_000_000)
     sizes = (large // 10, large)
-    backlogs = []
+    backlogs: list[dict[str, Any]] = []
     progress("Starting a broker and the job")
     with deployed(_PARTITIONS) as deployment:
         job = deployment.start_job()
@@ -43,20 +46,32 @@ def run(request: Request) -> Outcome:
         deployment.stop(job)
 
         root = deployment.processes.folder / "tables"
-        flags = ("--domain", DOMAIN, "--bootstrap-servers", deployment.servers, "--tables", str(root))
+        root.mkdir()
         for events in sizes:
             progress(f"Ordering and recording a backlog of {events:,} events")
             _order(deployment, events)
-            usage = CommandUsage("totalorder.cli", "lineage", *flags, "--until-caught-up")
-            plain = CommandUsage(_COPY, deployment.servers, ",".join(deployment.topics), str(root / "copy"))
-            compared = {"copy_s": plain.seconds, "ratio": plain.seconds / usage.seconds}
-            backlogs.append({"events": events} | {name: getattr(usage, name) for name in _COLUMNS} | compared)
+            before = shutil.copytree(root, root.with_name(f"before-{events}"))
+            trials = [_trial(deployment, root, before) for _ in range(request.size.pick(smoke=1, quick=1, full=3))]
+            medians = {name: median(trial[name] for trial in trials) for name in trials[0]}
+            backlogs.append({"events": events, "trials": trials} | medians)
         _check_rows(root, sum(sizes))
 
     columns = _COLUMNS | {"copy_s": "plain copy s", "ratio": "rate : the copy's"}
     rows = [[cell(one["events"], 0), *(cell(one[name], 2) for name in columns)] for one in backlogs]
     table = Table(title="Backlogs, in order", columns=("events", *columns.values()), rows=rows)
     return Outcome(data={"backlogs": backlogs}, tables=[table])
+
+
+def _trial(deployment: Deployment, root: Path, before: Path) -> dict[str, float]:
+    """Resets the tables to `before`, and times the job and then the baseline."""
+    shutil.rmtree(root)
+    shutil.copytree(before, root)
+
+    flags = ("--domain", DOMAIN, "--bootstrap-servers", deployment.servers, "--tables", str(root))
+    usage = CommandUsage("totalorder.cli", "lineage", *flags, "--until-caught-up")
+    plain = CommandUsage(_COPY, deployment.servers, ",".join(deployment.topics), str(root / "copy"))
+    compared = {"copy_s": plain.seconds, "ratio": plain.seconds / usage.seconds}
+    return {name: getattr(usage, name) for name in _COLUMNS} | compared
 
 
 def _order(deployment: Deployment, events: int) -> None:
