@@ -31,7 +31,7 @@ def audit_shares(root: str | Path, parallelism: int = 16) -> dict[str, float]:
     """Runs every audit and report in a new Spark session. No other session may be active in this process.
 
     Args:
-        root: Lineage tables with deliveries. Spark leaves a few megabytes in one task, so use a million events or more.
+        root: Lineage tables with deliveries. Spark leaves few rows in one task, so use a million events or more.
         parallelism: The number of cores for which Spark plans.
 
     Returns:

@@ -97,7 +97,7 @@ class SparkEngine(Engine):
             for name in names:
                 frame = open_table(self._spark, root, name, self._window)
                 if name in _LARGE and "complete" in words:
-                    # Every audit then gets even tasks, however few the files are, and most joins need no shuffle.
+                    # Every audit then gets even tasks, however few the files are.
                     frame = frame.repartition(*RECORD_KEY)
                 frame.createOrReplaceTempView(name)
             if len(names) > 1:  # Cache them, so that all queries see the same rows.
@@ -188,6 +188,10 @@ def shuffle_conf(spark: SparkSession, chosen: Mapping[str, str]) -> dict[str, st
         # Spark would not broadcast a table with few keys, such as one subscriber's grants. One task would then join all
         # of that subscriber's rows.
         "spark.sql.adaptive.nonEmptyPartitionRatioForBroadcastJoin": "0",
+        # Otherwise a cached view whose last join turns into a broadcast keeps the partitions of that join's key.
+        "spark.sql.optimizer.canChangeCachedPlanOutputPartitioning": "true",
+        # Sequence numbers compress so well that the default of 1 MB would leave 200,000 rows in one task.
+        "spark.sql.adaptive.coalescePartitions.minPartitionSize": "128k",
     }
     return {name: chosen.get(name, value) for name, value in own.items()}
 
