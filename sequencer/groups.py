@@ -40,12 +40,11 @@ class GroupChange:
 def change(
     counts: Mapping[int, dict[int, int]],
     *,
-    own: Iterable[int],
     former: frozenset[int],
     topics: frozenset[int],
     min_subscriptions: int,
 ) -> GroupChange:
-    """Replaces one subscription's topics, `former`, with `topics`. `own` lists the topics in either set.
+    """Replaces one subscription's topics, `former`, with `topics`.
 
     Updates the rows in place, because copying a popular topic's row for each subscription would dominate the cost.
     """
@@ -53,7 +52,7 @@ def change(
     owed: dict[int, frozenset[int]] = {}
     shrunk, opened = set(), set()
     added, dropped = topics - former, former - topics
-    for topic in own:
+    for topic in former | topics:
         if topic not in former:
             more, less = topics, _NOBODY
         elif topic not in topics:

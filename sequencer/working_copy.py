@@ -164,13 +164,11 @@ class WorkingCopy:
     def regroup(self, former: tuple[int, ...], topics: tuple[int, ...]) -> GroupChange:
         """Updates the sequencing groups when a subscription's topics change."""
         own = self._own()
-        touched = {*former, *topics}
-        for topic in touched:
+        for topic in {*former, *topics}:
             if topic not in own.rows:
                 own.rows[topic] = dict(own.counts.get(topic, {}))
         changed = groups.change(
             own.rows,
-            own=touched,
             former=frozenset(former),
             topics=frozenset(topics),
             min_subscriptions=self.config.min_subscriptions,

@@ -40,9 +40,7 @@ class SequencingGroups:
         former, now = self._held.pop(subscriber, frozenset()), frozenset(self._id(topic) for topic in topics)
         if now:
             self._held[subscriber] = now
-        changed = change(
-            self._counts, own=former | now, former=former, topics=now, min_subscriptions=self.min_subscriptions
-        )
+        changed = change(self._counts, former=former, topics=now, min_subscriptions=self.min_subscriptions)
         for topic, row in changed.counts.items():
             self._counts[topic] = dict(row)
         return dict(self._turned(g, topic, peer) for topic, peers in changed.owed.items() for peer in sorted(peers))

@@ -192,7 +192,7 @@ TABLES: Mapping[str, Table] = MappingProxyType(
                     "The offset after the last record read, for each event partition that the batch advances.",
                 ),
                 ("previous_digest", "STRING", "Digest of the previous batch in this partition."),
-                ("digest", "STRING", "BLAKE2b hash (16 bytes, hex) of previous_digest and the batch's content."),
+                ("digest", "STRING", "BLAKE2b hash (16 bytes, hex) of previous_digest and the batch's input."),
                 ("stamps_offset", "BIGINT", "Offset of the first part of the record."),
                 ("next_stamps_offset", "BIGINT", "Offset after the last part. The job resumes from the highest one."),
             ),
