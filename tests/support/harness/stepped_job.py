@@ -13,13 +13,15 @@ from totalorder.jobs.reading import pool, task
 from totalorder.jobs.storage.checkpoint_lock import CheckpointLock
 from totalorder.jobs.storage.files import LocalStore
 from totalorder.jobs.topics.topic_admin import TopicAdmin
+from totalorder.sequencer.completion import Completion
 from totalorder.sequencer.engine import initial_state, step
+from totalorder.sequencer.wire.stamps_codec import encode_stamps
 from totalorder.streaming.checkpoint.directory import newest_batch, planned_end
 from totalorder.streaming.checkpoint.mailbox import SourceMailbox
 from totalorder.streaming.driver.record_keeper import RecordKeeper
 from totalorder.streaming.driver.startup import Startup
 from totalorder.streaming.driver.truncation_guard import TruncationGuard
-from totalorder.streaming.recovery.last_batch import LastBatch, write
+from totalorder.streaming.recovery.last_trigger import write
 from totalorder.streaming.source.batches import to_batch
 from totalorder.streaming.source.coordinator import SourceCoordinator
 from totalorder.streaming.source.settings import SourceSettings
@@ -90,7 +92,8 @@ class SteppedJob:
         if chunks:
             batch = to_batch(chunks, time_ms=time_ms, control_topic=settings.own_topics.control, topic_by="topic")
             self._state, effects = step(self._state, batch, self.record.starts)
-            write(settings, LastBatch(answers=effects.answers, stamps=effects.stamps, cut=None, is_over=True))
+            stamps = {one.partition: encode_stamps(one) for one in effects.stamps}
+            write(settings, Completion(answers=effects.answers, stamps=stamps, cut=None))
         self._log("commits", number, {})
         return end
 
