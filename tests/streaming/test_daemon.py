@@ -9,7 +9,7 @@ from zipfile import ZipFile
 
 import pytest
 
-from totalorder.streaming import daemon
+from totalorder.jobs.spark import daemon
 
 
 @pytest.fixture

@@ -548,11 +548,14 @@ def test_only_the_newest_snapshot_marks_are_kept_in_memory(job: Job) -> None:
     assert log_reader.marks(job.settings, 3) == told[:1:-1]
 
 
-def test_a_snapshot_that_ends_elsewhere_than_its_cut_is_refused(job: Job) -> None:
+def test_a_snapshot_that_ends_elsewhere_than_its_cut_is_not_used(job: Job) -> None:
     ends = dict(zip(job.cuts[-1].sources, job.cuts[-1].ends.tolist(), strict=True))
     job.tell(ends={source: end + (source.partition == 1) for source, end in ends.items()})
-    with pytest.raises(StateError, match="ends differently in Kafka and the snapshot"):
-        recover(job.settings, check=True)
+    said = []
+    report = recover(job.settings, settle_s=SETTLE_S, say=said.append)
+    assert any("ends differently in Kafka and the snapshot" in line for line in said)
+    assert report.snapshot == 0
+    assert_recovered(job, job.state, job.cuts[-1], report)
 
 
 def test_a_domain_of_before_snapshots_is_recovered_from_its_first_batch(job: Job) -> None:

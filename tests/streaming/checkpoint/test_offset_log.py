@@ -21,6 +21,7 @@ from totalorder.streaming.checkpoint.offset_log import (
     BatchEnd,
     SampleColumns,
     Span,
+    batches_of,
     slices_of,
 )
 
@@ -173,7 +174,8 @@ MANY = MAX_SAMPLES + 1
 @pytest.mark.parametrize(
     ("change", "said"),
     [
-        ({"version": 4}, "version 4"),
+        ({"version": 5}, "version 5"),
+        ({"version": 4}, "'cuts' must be its only field"),
         ({"version": 2}, "unexpected set of fields"),
         ({"version": True}, "version True"),
         ({"version": "1" * 999}, "version '1111"),
@@ -263,3 +265,29 @@ def test_an_impossible_end_cannot_be_made() -> None:
 def test_an_end_that_does_not_follow_its_begin_is_refused(end: BatchEnd, said: str) -> None:
     with pytest.raises(StateError, match=said):
         slices_of(BatchEnd(cut=7, order=-1, ends={0: (5, 5)}), end, {(1, 0): 3})
+
+
+def lone(cut):
+    return BatchEnd(cut=cut, ends={0: (cut,)}, times=(cut,))
+
+
+def test_an_entry_lists_the_cuts_of_its_trigger():
+    end = BatchEnd(cut=5, ends={0: (5,)}, times=(5,), earlier=(lone(3), lone(4)))
+    found = BatchEnd.decode(json.loads(json.dumps(end.encode())), "here")
+    assert found == end
+    assert batches_of(lone(2), found) == [(lone(cut), lone(cut + 1)) for cut in (2, 3, 4)]
+
+
+@pytest.mark.parametrize(
+    ("cuts", "said"),
+    [
+        ([lone(1).encode()], "2 to 64 entries"),
+        ([lone(cut).encode() for cut in range(65)], "2 to 64 entries"),
+        ([lone(1).encode(), lone(3).encode()], "not consecutive"),
+        ([lone(1).encode(), BatchEnd(cut=2, ends={0: (2,)}).encode()], "not of version 2 or 3"),
+        ([lone(1).encode(), None], "not of version 2 or 3"),
+    ],
+)
+def test_a_damaged_list_of_cuts_is_refused(cuts, said):
+    with pytest.raises(StateError, match=f"damaged: here .*{said}"):
+        BatchEnd.decode({"version": 4, "cuts": cuts}, "here")
