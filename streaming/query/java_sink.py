@@ -34,8 +34,7 @@ class KafkaSink:
 
 def for_each_batch(writer: DataStreamWriter, spark: SparkSession, function: Callable[[DataFrame], None]) -> None:
     """Makes a query call the function with the output of each trigger."""
-    gateway: Any = spark.sparkContext._gateway
-    ensure_callback_server_started(gateway)
+    ensure_callback_server_started(spark.sparkContext._gateway)  # type: ignore[no-untyped-call]
     writer._jwrite.foreachBatch(_Callback(spark, function))
 
 
