@@ -19,7 +19,7 @@ from totalorder.sequencer.batch import Batch
 from totalorder.sequencer.invariants import check_step
 from totalorder.sequencer.registry import Registry
 from totalorder.sequencer.stamper import Assignment, TopicTable, stamp
-from totalorder.sequencer.state import NO_RENEWALS, Cold, EngineConfig, Hot, State
+from totalorder.sequencer.state import Cold, EngineConfig, Hot, State, initial_state
 from totalorder.sequencer.tally import Events, Tally, tally
 from totalorder.sequencer.topic_managers import TopicManagers
 from totalorder.sequencer.wire.arrays import Ints, present
@@ -28,7 +28,7 @@ from totalorder.sequencer.wire.invariants import due
 from totalorder.sequencer.wire.limits import MAX_KAFKA_TOPICS
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.signing import Signatures
-from totalorder.sequencer.wire.stamps import DIGEST_BYTES, Source, StampedBatch, StampRows, first_digest
+from totalorder.sequencer.wire.stamps import DIGEST_BYTES, Source, StampedBatch, StampRows
 from totalorder.sequencer.working_copy import WorkingCopy
 
 __all__ = ["Effects", "EngineConfig", "State", "fold", "initial_state", "step"]
@@ -62,37 +62,6 @@ class Effects:
     controls: int = 0
     unsigned: int = 0
     asked_at: int | None = None
-
-
-def initial_state(config: EngineConfig) -> State:
-    """Returns the state of a new domain."""
-    none = np.zeros(0, dtype=np.int64)
-    digests = {p: first_digest(config.domain, p, config.identity) for p in range(config.stamps_partitions)}
-    hot = Hot(
-        batch=0,
-        g=0,
-        control_g=0,
-        clocks=none,
-        last_g=none,
-        next_offsets=none,
-        digests=digests,
-        owed={},
-        rekey=frozenset(),
-        opening=frozenset(),
-        renewed=NO_RENEWALS,
-    )
-    return State(
-        hot=hot,
-        cold=Cold(
-            config=config,
-            kafka_topics=(),
-            retired={},
-            sources=(),
-            topics=(),
-            subscriptions={},
-            counts={},
-        ),
-    )
 
 
 def step(

@@ -21,7 +21,7 @@ from totalorder.sequencer.wire.arrays import Ints
 from totalorder.sequencer.wire.limits import MAX_STAMPS_PARTITIONS, MAX_STATE_UNITS
 from totalorder.sequencer.wire.names import DomainTopics, is_live_nonce, stamps_partition
 from totalorder.sequencer.wire.safe_json import number, text
-from totalorder.sequencer.wire.stamps import KafkaTopic
+from totalorder.sequencer.wire.stamps import KafkaTopic, first_digest
 
 VERSION = 3
 NEVER = np.iinfo(np.int64).max
@@ -204,6 +204,37 @@ class Shard(NamedTuple):
     number: int
     shards: int
     state: State
+
+
+def initial_state(config: EngineConfig) -> State:
+    """Returns the state of a new domain."""
+    none = np.zeros(0, dtype=np.int64)
+    digests = {p: first_digest(config.domain, p, config.identity) for p in range(config.stamps_partitions)}
+    hot = Hot(
+        batch=0,
+        g=0,
+        control_g=0,
+        clocks=none,
+        last_g=none,
+        next_offsets=none,
+        digests=digests,
+        owed={},
+        rekey=frozenset(),
+        opening=frozenset(),
+        renewed=NO_RENEWALS,
+    )
+    return State(
+        hot=hot,
+        cold=Cold(
+            config=config,
+            kafka_topics=(),
+            retired={},
+            sources=(),
+            topics=(),
+            subscriptions={},
+            counts={},
+        ),
+    )
 
 
 def with_counts(state: State) -> State:

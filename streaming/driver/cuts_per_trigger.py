@@ -7,6 +7,7 @@ from contextlib import suppress
 
 from py4j.protocol import Py4JError
 from pyspark import SparkContext
+from pyspark.sql import SparkSession
 
 from totalorder.jobs.spark.cores import count_cores
 from totalorder.streaming.checkpoint.mailbox import READ, TALLIES, SourceMailbox
@@ -14,7 +15,7 @@ from totalorder.streaming.checkpoint.mailbox import READ, TALLIES, SourceMailbox
 _COUNT_EVERY_S = 2.0
 
 
-def serve(context: SparkContext, mailbox: SourceMailbox, read: Callable[[Sequence[bytes]], list[bytes]]) -> None:
+def serve(spark: SparkSession, mailbox: SourceMailbox, read: Callable[[Sequence[bytes]], list[bytes]]) -> None:
     """Reports the number of tasks to the source, and runs its reads until its mailbox is removed or Spark stops."""
     counted_s = -math.inf
     with suppress(OSError):
@@ -22,7 +23,7 @@ def serve(context: SparkContext, mailbox: SourceMailbox, read: Callable[[Sequenc
             if time.monotonic() >= counted_s + _COUNT_EVERY_S:
                 counted_s = time.monotonic()
                 with suppress(Py4JError, AttributeError):  # The last is from a stopped session.
-                    mailbox.give_tasks(count_tasks(context))
+                    mailbox.give_tasks(count_tasks(spark.sparkContext))
             if (request := mailbox.take(READ)) is not None:
                 mailbox.put(TALLIES, (request[0], read(request[1])))
 

@@ -20,9 +20,8 @@ from totalorder.errors import StateError
 from totalorder.jobs.spark.session import apply, query_conf
 from totalorder.jobs.spark.supplied import isolated
 from totalorder.jobs.storage.files import FileStore
-from totalorder.sequencer.engine import initial_state
 from totalorder.sequencer.old_shards import merge
-from totalorder.sequencer.state import Shard, State, decode_shard, encode_cold, encode_hot
+from totalorder.sequencer.state import Shard, State, decode_shard, encode_cold, encode_hot, initial_state
 from totalorder.sequencer.state_validation import check_state
 from totalorder.streaming.checkpoint import directory, runs
 from totalorder.streaming.checkpoint.directory import LOG_ENDS, QUERY, RECORD

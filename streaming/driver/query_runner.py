@@ -131,7 +131,7 @@ class QueryRunner:
             stamps_partitions=self._settings.stamps_partitions,
             options=sink_options(self._settings, is_link_slow=self._sink_timed_out),
         )
-        serve = partial(cuts_per_trigger.serve, spark.sparkContext, self._mailbox, self._sink.read)
+        serve = partial(cuts_per_trigger.serve, spark, self._mailbox, self._sink.read)
         threading.Thread(target=serve, name="totalorder-reads", daemon=True).start()
         with self._within("query start-up"):
             self.query = start_query(

@@ -20,7 +20,6 @@ from totalorder.streaming.checkpoint.domain_record import DomainRecord
 from totalorder.streaming.checkpoint.mailbox import SourceMailbox
 from totalorder.streaming.checkpoint.replay import EarlierOutput
 from totalorder.streaming.query.columns import FIGURES
-from totalorder.streaming.query.java_sink import for_each_batch
 from totalorder.streaming.query.operators import operator_conf, with_state
 from totalorder.streaming.query.processor import OperatorPlan
 from totalorder.streaming.query.progress import OBSERVED
@@ -61,7 +60,7 @@ def start_query(
         .outputMode("update")
         .trigger(processingTime=f"{settings.spark_trigger_ms} milliseconds")
     )
-    for_each_batch(writer, spark, sink.write)
+    sink.attach(writer)
     return writer.start()
 
 

@@ -10,10 +10,11 @@ from py4j.protocol import Py4JError
 from pyspark import RDD, Broadcast, StorageLevel
 from pyspark.errors import PySparkException
 from pyspark.sql import DataFrame, SparkSession
+from pyspark.sql.streaming.readwriter import DataStreamWriter
 
 from totalorder.jobs.spark.worker_errors import explained
 from totalorder.sequencer.wire.signing import Signatures
-from totalorder.streaming.query.java_sink import KafkaSink
+from totalorder.streaming.query.java_sink import KafkaSink, for_each_batch
 from totalorder.streaming.query.stages import ReadCut, Record, read_cut, stamp_cut, write_records
 from totalorder.streaming.source.settings import SourceSettings
 
@@ -49,16 +50,21 @@ class TriggerSink:
         options: Mapping[str, str],
     ) -> None:
         self.failure: Exception | None = None
-        self._spark, self._stamps_partitions, self._kafka = spark, stamps_partitions, KafkaSink(spark, options)
+        self._spark, self._stamps_partitions, self._options = spark, stamps_partitions, options
         self._read_cut, self._write_records = partial(read_cut, source, signatures), partial(write_records, source)
         self._cuts: RDD[ReadCut] | None = None
         self._jobs: Broadcast[bytes] | None = None
         self._job_group = f"totalorder {source.domain} {id(self):x}"
 
+    def attach(self, writer: DataStreamWriter) -> None:
+        """Makes this the sink of a query."""
+        kafka = KafkaSink(self._spark, self._options)
+        for_each_batch(writer, self._spark, partial(self._write, kafka))
+
     def read(self, plans: Sequence[bytes]) -> list[bytes]:
         """Reads each cut in a task, and keeps its events on that executor. Returns the rows for the operator.
 
-        After a failure it returns none, and `write` raises the error.
+        After a failure it returns none, and the trigger raises the error.
         """
         context = self._spark.sparkContext
         try:
@@ -71,13 +77,13 @@ class TriggerSink:
             self.failure = error
             return []
 
-    def write(self, output: DataFrame) -> None:
+    def _write(self, kafka: KafkaSink, output: DataFrame) -> None:
         """Runs the operator, and returns once Kafka has all records of the trigger."""
         try:
             if self.failure is not None:
                 raise self.failure
             if self._cuts is None:
-                self._kafka.write(output)
+                kafka.write(output)
             else:
                 self._stamp_and_write(output, self._cuts)
         except Exception as error:

@@ -44,7 +44,7 @@ bound on g."""
 _NEWER = ("supersedes", "live", "narrow", "divides", "triggers")
 REGRESSIONS = tuple(replace(case, without=(*case.without, *_NEWER)) for case in _FOUND)
 GROUPS = [
-    pytest.param((*map(Case, range(20)), *REGRESSIONS), id="20 seeds"),
+    pytest.param((*map(Case, (*range(20), 28)), *REGRESSIONS), id="21 seeds"),  # Few runs deliver live. 28 does.
     # This includes the first group, because the coverage totals below need the runs that reach rare cases.
     pytest.param((*map(Case, range(200)), *REGRESSIONS), id="200 seeds", marks=pytest.mark.long),
 ]

@@ -34,7 +34,7 @@ def test_the_tasks_follow_the_cores_unless_spark_is_told_otherwise(conf, tasks, 
 def test_the_source_follows_the_cores_and_gets_the_tallies_of_its_own_trigger(context, monkeypatch):
     monkeypatch.setattr(cuts_per_trigger, "_COUNT_EVERY_S", 0.01)
     mailbox = SourceMailbox.make()
-    arguments = context, mailbox, lambda plans: [plan.upper() for plan in plans]
+    arguments = SimpleNamespace(sparkContext=context), mailbox, lambda plans: [plan.upper() for plan in plans]
     thread = threading.Thread(target=cuts_per_trigger.serve, args=arguments, daemon=True)
     thread.start()
     wait_until(lambda: mailbox.tasks() == 4, "the cores are reported")
