@@ -34,6 +34,11 @@ def tasks_of(spark, group):
     return [tuple(stage.numTasks for stage in of_job) for of_job in stages if all(of_job)]
 
 
+def cached_rdds(spark):
+    """Return the ids of the cached RDDs. Earlier tests leave Delta's in the shared session."""
+    return set(spark.sparkContext._jsc.getPersistentRDDs())
+
+
 def until_stamped(sequencer, events):
     wait_until(lambda: sequencer.wait(0) or sequencer.processed.events >= events, "all events", bound_s=BOUND_S)
 
@@ -50,20 +55,20 @@ def test_a_backlog_gets_a_task_for_each_cut_and_a_lone_cut_one_task(
     request = Subscribe(id="s", generation=1, nonce="n", topics=("k0", "k1", "k4"), lease_s=0, stamps_ends={})
 
     with Sequencer(settings, spark=spark) as sequencer, kafka_clients.producer(servers) as producer:
-        producer.send(settings.own_topics.control, key=b"s", value=encode_request(request), partition=0)
+        producer.send(settings.own_topics.control, key=b"s", value=encode_request(request), partition=0).get(30)
         producer.send(topics[0], key=b"k1", value=b"v", timestamp_ms=1).get(30)
         until_stamped(sequencer, 1)
         assert set(tasks_of(spark, str(sequencer.query.runId))) == {(1,)}
 
     publish_backlog(servers, topics, keys)
-    batches = []
+    batches, cached = [], cached_rdds(spark)
     sequencer = Sequencer(settings, spark=spark)
     sequencer.on_batch.append(batches.append)
     with sequencer:
         until_stamped(sequencer, len(keys))
         assert tasks_of(spark, str(sequencer.query.runId)) == [(1,), (4, 2)], "the operator, then stamping and writing"
         assert sum(progress.numInputRows for progress in sequencer.query.recentProgress) == len(keys)
-        assert not spark.sparkContext._jsc.getPersistentRDDs()
+        assert cached_rdds(spark) <= cached, "the events are released"
     assert [batch.cuts for batch in batches] == [4] * 4
 
     uncommit(tmp_path)
