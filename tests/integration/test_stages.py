@@ -56,7 +56,7 @@ def test_a_backlog_gets_a_task_for_each_cut_and_a_lone_cut_one_task(
 
     with Sequencer(settings, spark=spark) as sequencer, kafka_clients.producer(servers) as producer:
         producer.send(settings.own_topics.control, key=b"s", value=encode_request(request), partition=0).get(30)
-        producer.send(topics[0], key=b"k1", value=b"v", timestamp_ms=1).get(30)
+        producer.send(topics[0], key=b"k1", value=b"v").get(30)
         until_stamped(sequencer, 1)
         assert set(tasks_of(spark, str(sequencer.query.runId))) == {(1,)}
 
