@@ -78,7 +78,7 @@ class Sequencer:
 
     Args:
         settings: The job's settings.
-        spark: A running session that has the Kafka connector. The job copies its settings into a session of its own,
+        spark: A running session. The job copies its settings into a session of its own,
             and leaves it unchanged and running. The default is the session that the platform supplies. Without one, the
             job starts and stops Spark itself.
         on_abandoned: Called with the error if the job has failed and one of its threads is stuck in a call to Spark. A

@@ -1,6 +1,6 @@
 """`totalorder bench bytes`: the broker storage that stamps take per event, on the paper's workload (§5.2, §5.3).
 
-It measures the broker's log size with the Spark sink's producer settings, four event partitions and four stamps
+It measures the broker's log size with the job's writer, four event partitions and four stamps
 partitions. Events arrive at random at 5,000 per second, after a warm-up. "Vector" is the format in use, and "full
 vector" stores the whole group at 12 bytes per entry. "Cuts" is the additional size on the cuts topic, with an offset
 sample every 5 ms.

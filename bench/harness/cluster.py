@@ -22,7 +22,6 @@ from totalorder.kafka.kafka_python import clients as kafka_clients
 from totalorder.local.broker import LocalBroker
 from totalorder.sequencer.wire.control import Subscribe, encode_request
 from totalorder.streaming.driver.preflight import own_topics
-from totalorder.streaming.query.plan import sink_options
 from totalorder.streaming.runner import Sequencer
 
 _COPIES = "copy."
@@ -127,10 +126,9 @@ class Cluster(Resource):
             self.spark.readStream.format("kafka").options(**self._reading(settings, partitions, tuned=tuned)).load()
         )
         copies = events.select(F.concat(F.lit(_COPIES), "topic").alias("topic"), "key", "value")
-        written = sink_options(settings) | {"kafka.compression.type": "none"}
         query = (
             copies.writeStream.format("kafka")
-            .options(**(written if tuned else {"kafka.bootstrap.servers": self.servers}))
+            .options(**{"kafka.bootstrap.servers": self.servers}, **({"kafka.linger.ms": "0"} if tuned else {}))
             .option("checkpointLocation", str(self.folder / settings.domain / "query"))
             .start()
         )

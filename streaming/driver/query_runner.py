@@ -17,7 +17,6 @@ from totalorder.errors import Error
 from totalorder.jobs.spark.watchdog import Watchdog
 from totalorder.jobs.spark.worker_errors import (
     failure_message,
-    has_timed_out,
     is_refused_for_now,
     is_transient_failure,
     log_trace,
@@ -92,7 +91,7 @@ class QueryRunner:
         self._mailbox: SourceMailbox | None = None
         self._progress: ProgressReader | None = None
         self._sink: TriggerSink | None = None
-        self._has_worked = self._sink_timed_out = False
+        self._has_worked = False
         self._restarts = RetryDeadline(_RESTARTS_S, apart_s=_RESTARTS_S)
 
     def reset(self) -> None:
@@ -107,7 +106,7 @@ class QueryRunner:
         if self._stopping.is_set():
             return
         # Sampling must not wait for pandas and numba.
-        from totalorder.streaming.query.plan import sink_options, start_query
+        from totalorder.streaming.query.plan import start_query
         from totalorder.streaming.query.sink import TriggerSink
 
         self._spark, self._keeper = spark, keeper
@@ -124,13 +123,8 @@ class QueryRunner:
             threading.Thread(
                 target=permits.serve, args=(run, self._mailbox), name="totalorder-permits", daemon=True
             ).start()
-        self._sink = TriggerSink(
-            spark,
-            SourceSettings.of(self._settings, str(self._mailbox.folder)),
-            signatures,
-            stamps_partitions=self._settings.stamps_partitions,
-            options=sink_options(self._settings, is_link_slow=self._sink_timed_out),
-        )
+        source = SourceSettings.of(self._settings, str(self._mailbox.folder))
+        self._sink = TriggerSink(spark, source, signatures, stamps_partitions=self._settings.stamps_partitions)
         serve = partial(cuts_per_trigger.serve, spark, self._mailbox, self._sink.read)
         threading.Thread(target=serve, name="totalorder-reads", daemon=True).start()
         with self._within("query start-up"):
@@ -216,7 +210,6 @@ class QueryRunner:
     def pause_or_raise(self, error: Error, text: str) -> None:
         """Pauses and returns if the query may be restarted, otherwise raises `error`. `text` is Spark's message."""
         self._watchdog.require_movement()
-        self._sink_timed_out |= has_timed_out(text)
         is_transient = is_transient_failure(text) or is_refused_for_now(text, has_worked=self._has_worked)
         if is_transient and self._restarts.tolerates(time.monotonic()):
             left_s = round(self._restarts.left_s)

@@ -1,4 +1,7 @@
-"""A column name that the driver needs without importing the workers' code."""
+"""The columns of the operator's output, which is one row for each trigger."""
 
 FIGURES = "figures"
-"""An extra output column with the statistics of the trigger's batches as JSON. It is empty except in the first row."""
+"""The statistics of the trigger's batches, as JSON."""
+JOBS = "jobs"
+"""The stamping jobs of a trigger of several cuts. It is null for a lone cut."""
+OUTPUT = f"{FIGURES} string, {JOBS} binary"

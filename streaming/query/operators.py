@@ -1,5 +1,6 @@
 """Runs the step under one of Spark's two stateful operators (ADR 26)."""
 
+import json
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from typing import Any
@@ -11,9 +12,12 @@ from pyspark.sql.streaming.stateful_processor import StatefulProcessor, Stateful
 from pyspark.sql.types import BinaryType, StructField, StructType
 
 from totalorder.jobs.spark.host import forget_zip_importers
-from totalorder.jobs.spark.worker_errors import limit_state_calls
+from totalorder.jobs.spark.worker_errors import for_the_driver, limit_state_calls
 from totalorder.streaming.checkpoint.domain_record import Operator
-from totalorder.streaming.query.processor import OUTPUT, OperatorPlan, OperatorStep
+from totalorder.streaming.query.columns import FIGURES, JOBS, OUTPUT
+from totalorder.streaming.query.output import write_records
+from totalorder.streaming.query.processor import OperatorPlan, OperatorStep, StateParts
+from totalorder.streaming.query.stages import encode_jobs
 
 _STATE = StructType([StructField("bytes", BinaryType())])
 
@@ -31,13 +35,21 @@ def with_state(rows: GroupedData, plan: OperatorPlan, operator: Operator) -> Dat
     """Runs the step for each trigger. All rows are in one group."""
     if operator == "transformWithState":
         return rows.transformWithStateInPandas(StepProcessor(plan), OUTPUT, "update", "none")
-    step = OperatorStep(plan)
 
     def run(_key: Any, frames: Iterable[pd.DataFrame], state: GroupState) -> Iterator[pd.DataFrame]:
-        yield step.run(frames, GroupParts(state))
+        yield _run_trigger(plan, frames, GroupParts(state))
         forget_zip_importers()  # A supplied session does not have the job's daemon, which does the same.
 
     return rows.applyInPandasWithState(run, OUTPUT, "hot binary, cold binary", "update", "NoTimeout")
+
+
+def _run_trigger(plan: OperatorPlan, frames: Iterable[pd.DataFrame], parts: StateParts) -> pd.DataFrame:
+    """Runs the step, writes the records of a lone cut, and returns the trigger's row of `OUTPUT`."""
+    with for_the_driver():
+        output = OperatorStep(plan).run(frames, parts)
+        write_records(plan.source, output.records)
+    jobs = encode_jobs(output.jobs) if output.jobs else None
+    return pd.DataFrame({FIGURES: [json.dumps(output.figures)], JOBS: [jobs]})
 
 
 class GroupParts:
@@ -65,7 +77,7 @@ class StepProcessor(StatefulProcessor):
     """The step as a processor for transformWithState."""
 
     def __init__(self, plan: OperatorPlan) -> None:
-        self._step = OperatorStep(plan)
+        self._plan = plan
 
     def init(self, handle: StatefulProcessorHandle) -> None:
         self._value = handle.getValueState("part", _STATE)
@@ -78,7 +90,7 @@ class StepProcessor(StatefulProcessor):
         rows: Iterator[Any],
         timerValues: Any,  # noqa: ARG002, N803
     ) -> Iterator[pd.DataFrame]:
-        yield self._step.run(rows, _ValueParts(self._value, self._client, int(key[0])))
+        yield _run_trigger(self._plan, rows, _ValueParts(self._value, self._client, int(key[0])))
 
 
 class _ValueParts:

@@ -1,4 +1,4 @@
-"""Builds the query: the source, the stateful operator, and the sink that stamps and writes to Kafka."""
+"""Builds the query: the source, the stateful operator, and the sink that runs the other stages."""
 
 from pyspark import Accumulator
 from pyspark.sql import (
@@ -12,9 +12,6 @@ from pyspark.sql.streaming.query import StreamingQuery
 from totalorder.config import Settings
 from totalorder.jobs.spark import session
 from totalorder.jobs.spark.input_rows import input_rows_accumulator
-from totalorder.jobs.spark.kafka_timeouts import JAVA_DEFAULT_S, java_timeouts
-from totalorder.kafka.config import spark_options
-from totalorder.kafka.log.writer import OWN_MAX_BYTES
 from totalorder.sequencer.wire.signing import Signatures
 from totalorder.streaming.checkpoint.domain_record import DomainRecord
 from totalorder.streaming.checkpoint.mailbox import SourceMailbox
@@ -53,7 +50,7 @@ def start_query(
     stamped_records = sequence(
         rows, settings, record, source=source, earlier=earlier, signatures=signatures, input_rows=counter
     )
-    writer = (  # The Kafka sink ignores the statistics column.
+    writer = (
         stamped_records.observe(OBSERVED, F.max(FIGURES).alias(FIGURES))
         .writeStream.queryName(f"totalorder {settings.domain}")
         .option("checkpointLocation", checkpoint)
@@ -74,7 +71,7 @@ def sequence(
     signatures: Signatures | None,
     input_rows: Accumulator[int] | None,
 ) -> DataFrame:
-    """Transforms the source's rows into rows with the schema `processor.OUTPUT`."""
+    """Transforms the source's rows into rows with the schema `columns.OUTPUT`."""
     plan = OperatorPlan(
         config=record.engine_config(),
         starts=record.starts,
@@ -97,24 +94,3 @@ def batch_time_ms() -> Column:
     higher-order function, which Spark interprets, keeps the generated code the same.
     """
     return F.unix_millis(F.get(F.transform(F.array(F.current_timestamp()), lambda time: time), F.lit(0)))
-
-
-def sink_options(settings: Settings, *, is_link_slow: bool = False) -> dict[str, str]:
-    """Returns the Kafka sink's options. Its producer must not lose records or reorder them within a partition.
-
-    A short request timeout makes it leave a frozen broker. With `is_link_slow`, it keeps Java's longer one.
-    """
-    timeouts = java_timeouts(JAVA_DEFAULT_S if is_link_slow else settings.broker_timeout_s / 2)
-    options = spark_options(settings.kafka)
-    options.setdefault("kafka.compression.type", "zstd")
-    options.setdefault("kafka.linger.ms", "0")
-    options.setdefault("kafka.max.request.size", str(OWN_MAX_BYTES))
-    return (
-        timeouts
-        | options
-        | {
-            "kafka.bootstrap.servers": settings.bootstrap_servers,
-            "kafka.acks": "all",
-            "kafka.enable.idempotence": "true",
-        }
-    )

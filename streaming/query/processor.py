@@ -1,6 +1,5 @@
-"""The operator's step: it folds a trigger's cuts into the state, and emits Kafka records or stamping jobs."""
+"""The operator's step: it folds a trigger's cuts into the state, and returns Kafka records or stamping jobs."""
 
-import json
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from hashlib import blake2b
@@ -10,7 +9,6 @@ import pandas as pd
 from pyspark import Accumulator, TaskContext
 
 from totalorder.errors import Error, StateError
-from totalorder.jobs.spark.worker_errors import for_the_driver
 from totalorder.jobs.topics.output_tail import OutputTail
 from totalorder.sequencer.engine import Effects, can_fold, fold, initial_state, step, tally_in
 from totalorder.sequencer.snapshot import encode_parts
@@ -24,13 +22,13 @@ from totalorder.sequencer.state import (
     encode_hot,
     with_counts,
 )
-from totalorder.sequencer.wire.control import Grant, Rejection, Retired, Skipped, answer_key, encode_answer
+from totalorder.sequencer.wire.control import Grant, Rejection, Retired, Skipped
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.signing import Signatures
 from totalorder.sequencer.wire.stamps import Source, StampedBatch
 from totalorder.streaming.checkpoint.replay import EarlierOutput, require_continuation, stamps_version
-from totalorder.streaming.query.columns import FIGURES
-from totalorder.streaming.query.stages import KAFKA_COLUMNS, Record, StampingJob, encode_jobs, record_of, stamps_records
+from totalorder.streaming.query.output import Record, response_records, stamps_records
+from totalorder.streaming.query.stages import StampingJob
 from totalorder.streaming.source.batches import CHUNK, TIME_MS
 from totalorder.streaming.source.rows import InitialState, Tallied, batch_of, seed_in, tallied_in
 from totalorder.streaming.source.settings import SourceSettings
@@ -38,8 +36,6 @@ from totalorder.streaming.source.settings import SourceSettings
 _DIGEST_BYTES = 16
 remembered: dict[str, tuple[bytes, Cold]] = {}
 """This worker's cache of the last cold state it read, with its digest, by checkpoint identity."""
-OUTPUT_COLUMNS = KAFKA_COLUMNS | {FIGURES: "string"}
-OUTPUT = ", ".join(f"`{name}` {kind}" for name, kind in OUTPUT_COLUMNS.items())
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -87,6 +83,14 @@ class StateParts(Protocol):
     def save_cold(self, data: bytes) -> None: ...
 
 
+class TriggerOutput(NamedTuple):
+    """The statistics of a trigger's batches, with the Kafka records of a lone cut or the stamping jobs of several."""
+
+    figures: Sequence[Mapping[str, Any]] = ()
+    records: Sequence[Record] = ()
+    jobs: Sequence[StampingJob] = ()
+
+
 class _Folded(NamedTuple):
     """The result of one cut. `frontier` is None if the cut is no batch."""
 
@@ -104,17 +108,13 @@ class OperatorStep:
         self._plan = plan
         self._topics = DomainTopics(domain=plan.config.domain)
 
-    def run(self, rows: Iterable[pd.DataFrame], parts: StateParts) -> pd.DataFrame:
-        """Processes one trigger. Its rows can arrive in any order and in any number of data frames.
+    def run(self, rows: Iterable[pd.DataFrame], parts: StateParts) -> TriggerOutput:
+        """Processes one trigger. Its rows can arrive in any order and in any number of data frames."""
+        frames = [frame for frame in rows if len(frame)]
+        values = [bytes(value) for frame in frames for value in frame[CHUNK]]
+        return self._trigger(values, int(frames[0][TIME_MS].iloc[0]), parts) if frames else TriggerOutput()
 
-        For a lone cut, the result has its Kafka records. For several, it is one row with their stamping jobs.
-        """
-        with for_the_driver():
-            frames = [frame for frame in rows if len(frame)]
-            values = [bytes(value) for frame in frames for value in frame[CHUNK]]
-            return self._trigger(values, int(frames[0][TIME_MS].iloc[0]), parts) if frames else _frame([], [])
-
-    def _trigger(self, rows: Sequence[bytes], time_ms: int, parts: StateParts) -> pd.DataFrame:
+    def _trigger(self, rows: Sequence[bytes], time_ms: int, parts: StateParts) -> TriggerOutput:
         plan = self._plan
         seeds = [seed for row in rows if (seed := seed_in(row)) is not None]
         state = self._initial_state(seeds, parts) if seeds else self._load(parts)
@@ -176,11 +176,11 @@ class OperatorStep:
                 "with --unroutable skip",
             )
 
-    def _output(self, folded: Sequence[_Folded], after: State) -> pd.DataFrame:
-        """Returns the operator's rows. A requested snapshot has the state after the whole trigger."""
+    def _output(self, folded: Sequence[_Folded], after: State) -> TriggerOutput:
+        """A requested snapshot has the state after the whole trigger."""
         asked_at = max((one.effects.asked_at for one in folded if one.effects.asked_at is not None), default=None)
         parts = () if asked_at is None else encode_parts(after)
-        snapshot = [record_of(self._topics.state, 0, part) for part in parts]
+        snapshot = [Record(self._topics.state, 0, part.value, part.headers) for part in parts]
         figures = [_figures(one) for one in folded if one.frontier is not None]
         if asked_at is not None:
             figures = figures or [_figures(folded[-1])]
@@ -188,16 +188,16 @@ class OperatorStep:
 
         if jobs := [one.job for one in folded if one.job is not None]:
             jobs[-1] = replace(jobs[-1], snapshot=snapshot)
-            return _frame([(None, 0, None, encode_jobs(jobs), [])], figures)
+            return TriggerOutput(figures, jobs=jobs)
         records = [
             record
             for one in folded
             for record in (*self._responses(one.effects), *stamps_records(one.effects.stamps), *snapshot)
         ]
-        return _frame(records, figures)
+        return TriggerOutput(figures, records)
 
     def _responses(self, effects: Effects) -> list[Record]:
-        return [(self._topics.grants, 0, answer_key(answer), encode_answer(answer), []) for answer in effects.answers]
+        return response_records(self._plan.config.domain, effects.answers)
 
     def _initial_state(self, seeds: Sequence[InitialState], parts: StateParts) -> State:
         """Saves and returns the initial state of a recovered checkpoint."""
@@ -268,12 +268,6 @@ def _missing(name: str) -> StateError:
         f"Operator state is incomplete: the {name} state is missing, or its parts are from different batches",
         remedy="Restore the checkpoint from a backup, or rebuild it with `totalorder recover`",
     )
-
-
-def _frame(records: Sequence[tuple[Any, ...]], figures: Sequence[Mapping[str, Any]]) -> pd.DataFrame:
-    """Returns rows of `OUTPUT`. A trigger that has statistics also has records."""
-    rows = [(*record, "" if at else json.dumps(figures)) for at, record in enumerate(records)]
-    return pd.DataFrame(rows, columns=list(OUTPUT_COLUMNS))
 
 
 def _figures(folded: _Folded) -> dict[str, Any]:

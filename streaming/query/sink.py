@@ -1,7 +1,7 @@
-"""The driver's part in a trigger: it runs the stages around the operator, and writes the result to Kafka (ADR 113)."""
+"""The driver's part in a trigger: it runs the stages around the operator (ADR 113)."""
 
 import logging
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from operator import itemgetter
@@ -14,8 +14,10 @@ from pyspark.sql.streaming.readwriter import DataStreamWriter
 
 from totalorder.jobs.spark.worker_errors import explained
 from totalorder.sequencer.wire.signing import Signatures
-from totalorder.streaming.query.java_sink import KafkaSink, for_each_batch
-from totalorder.streaming.query.stages import ReadCut, Record, read_cut, stamp_cut, write_records
+from totalorder.streaming.query.columns import JOBS
+from totalorder.streaming.query.for_each_batch import for_each_batch, run
+from totalorder.streaming.query.output import Record
+from totalorder.streaming.query.stages import ReadCut, read_cut, stamp_cut, write_partitions
 from totalorder.streaming.source.settings import SourceSettings
 
 _Place = tuple[str, int, int, int]
@@ -41,25 +43,19 @@ class TriggerSink:
     """
 
     def __init__(
-        self,
-        spark: SparkSession,
-        source: SourceSettings,
-        signatures: Signatures | None,
-        *,
-        stamps_partitions: int,
-        options: Mapping[str, str],
+        self, spark: SparkSession, source: SourceSettings, signatures: Signatures | None, *, stamps_partitions: int
     ) -> None:
         self.failure: Exception | None = None
-        self._spark, self._stamps_partitions, self._options = spark, stamps_partitions, options
-        self._read_cut, self._write_records = partial(read_cut, source, signatures), partial(write_records, source)
+        self._spark, self._stamps_partitions = spark, stamps_partitions
+        self._read_cut = partial(read_cut, source, signatures)
+        self._write_partitions = partial(write_partitions, source)
         self._cuts: RDD[ReadCut] | None = None
         self._jobs: Broadcast[bytes] | None = None
         self._job_group = f"totalorder {source.domain} {id(self):x}"
 
     def attach(self, writer: DataStreamWriter) -> None:
         """Makes this the sink of a query."""
-        kafka = KafkaSink(self._spark, self._options)
-        for_each_batch(writer, self._spark, partial(self._write, kafka))
+        for_each_batch(writer, self._spark, self._write)
 
     def read(self, plans: Sequence[bytes]) -> list[bytes]:
         """Reads each cut in a task, and keeps its events on that executor. Returns the rows for the operator.
@@ -77,13 +73,13 @@ class TriggerSink:
             self.failure = error
             return []
 
-    def _write(self, kafka: KafkaSink, output: DataFrame) -> None:
+    def _write(self, output: DataFrame) -> None:
         """Runs the operator, and returns once Kafka has all records of the trigger."""
         try:
             if self.failure is not None:
                 raise self.failure
             if self._cuts is None:
-                kafka.write(output)
+                run(output)
             else:
                 self._stamp_and_write(output, self._cuts)
         except Exception as error:
@@ -99,13 +95,13 @@ class TriggerSink:
             self._release()
 
     def _stamp_and_write(self, output: DataFrame, cuts: RDD[ReadCut]) -> None:
-        rows = output.collect()
-        assert [row["topic"] for row in rows] == [None], "the operator did not receive the tallies of its trigger"
-        self._jobs = self._spark.sparkContext.broadcast(bytes(rows[0]["value"]))
+        (row,) = output.collect()
+        assert row[JOBS] is not None, "the operator did not receive the tallies of its trigger"
+        self._jobs = self._spark.sparkContext.broadcast(bytes(row[JOBS]))
         writers = min(self._stamps_partitions, cuts.getNumPartitions())
         placed = cuts.mapPartitionsWithIndex(partial(_placed_records, self._jobs))
         ordered = placed.repartitionAndSortWithinPartitions(writers, itemgetter(1))  # by Kafka partition
-        ordered.values().foreachPartition(self._write_records)
+        ordered.values().foreachPartition(self._write_partitions)
 
     def _release(self) -> None:
         cuts, jobs, self._cuts, self._jobs = self._cuts, self._jobs, None, None
@@ -122,4 +118,4 @@ def _row(cut: ReadCut) -> bytes:
 def _placed_records(jobs: Broadcast[bytes], number: int, cuts: Iterable[ReadCut]) -> Iterator[tuple[_Place, Record]]:
     (cut,) = cuts
     for at, record in enumerate(stamp_cut(jobs.value, number, cut.events)):
-        yield (record[0], record[1], number, at), record
+        yield (record.topic, record.partition, number, at), record

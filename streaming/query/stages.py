@@ -6,35 +6,19 @@ one that read the cut then stamps it. The events stay on the executors. Each Kaf
 
 import pickle
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import closing
 from dataclasses import dataclass
-from itertools import groupby
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import zstandard
 
 from totalorder.jobs.spark.worker_errors import for_the_driver
-from totalorder.kafka.log.writer import LogWriter, compression_of
 from totalorder.sequencer.stamper import Assignment, stamp
 from totalorder.sequencer.tally import Events, tally
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.signing import Signatures
-from totalorder.sequencer.wire.stamps import StampedBatch
-from totalorder.sequencer.wire.stamps_codec import WireRecord, encode_stamps
+from totalorder.streaming.query.output import Record, stamps_records, write_records
 from totalorder.streaming.source.rows import Tallied, batch_of, encode_tallied
 from totalorder.streaming.source.settings import SourceSettings
-
-_AWAITED_BYTES = 100_000
-"""A writing task waits for a record of this size, so that it does not hold all of them in memory."""
-KAFKA_COLUMNS = {
-    "topic": "string",
-    "partition": "int",
-    "key": "binary",
-    "value": "binary",
-    "headers": "array<struct<key: string, value: binary>>",
-}
-Record = tuple[str, int, bytes | None, bytes, list[dict[str, Any]]]
-"""A row of `KAFKA_COLUMNS`."""
 
 
 class ReadCut(NamedTuple):
@@ -88,27 +72,7 @@ def stamp_cut(jobs: bytes, number: int, events: Events | None) -> Iterator[Recor
         yield from job.snapshot
 
 
-def write_records(source: SourceSettings, records: Iterable[Record]) -> None:
-    """Writes records that are grouped by Kafka partition. No record is written unless all before it are."""
-    compression = compression_of(source.kafka)
+def write_partitions(source: SourceSettings, records: Iterable[Record]) -> None:
+    """Writes all of the trigger's records for some Kafka partitions."""
     with for_the_driver():
-        for (topic, partition), own in groupby(records, lambda record: record[:2]):
-            writer = LogWriter(source.bootstrap_servers, source.kafka, topic, partition, compression=compression)
-            with closing(writer):
-                for _, _, key, value, headers in own:
-                    writer.send(value, [(header["key"], header["value"]) for header in headers], key)
-                    if len(value) >= _AWAITED_BYTES:
-                        writer.await_acknowledged(source.broker_timeout_s)
-                writer.await_acknowledged(source.broker_timeout_s)
-
-
-def stamps_records(stamps: Sequence[StampedBatch]) -> Iterator[Record]:
-    """Yields the records of a batch for all stamps partitions."""
-    for stamped in stamps:
-        topic = DomainTopics(domain=stamped.domain).stamps
-        yield from (record_of(topic, stamped.partition, record) for record in encode_stamps(stamped))
-
-
-def record_of(topic: str, partition: int, record: WireRecord) -> Record:
-    """Returns the row of a record without a key."""
-    return topic, partition, None, record.value, [{"key": key, "value": value} for key, value in record.headers]
+        write_records(source, records)

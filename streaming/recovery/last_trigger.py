@@ -8,14 +8,14 @@ from totalorder.config import Settings
 from totalorder.jobs.reading.chunk import Chunk
 from totalorder.jobs.reading.ranges import Range, SliceEnd
 from totalorder.jobs.topics.topic_admin import TopicAdmin
-from totalorder.kafka.log.writer import LogWriter
 from totalorder.sequencer.batch import Batch
 from totalorder.sequencer.completion import Completion
 from totalorder.sequencer.state import State
-from totalorder.sequencer.wire.control import answer_key, encode_answer, skips_in
+from totalorder.sequencer.wire.control import skips_in
 from totalorder.sequencer.wire.cuts import Cut
 from totalorder.sequencer.wire.signing import Signatures
 from totalorder.sequencer.wire.stamps import Source
+from totalorder.streaming.query.output import OutputWriter, Record, response_records
 from totalorder.streaming.source.batches import to_batch
 from totalorder.streaming.source.settings import SourceSettings
 
@@ -76,16 +76,11 @@ def _skipped_offsets(chunks: Sequence[Chunk], signatures: Signatures | None) -> 
 
 def write(settings: Settings, last: Completion) -> None:
     """Writes the missing records. Each log keeps its order, so a recovery that is killed here can run again."""
-    names = settings.own_topics
-    with closing(LogWriter.of(settings, names.grants)) as grants:
-        for answer in last.answers:
-            grants.send(encode_answer(answer), key=answer_key(answer))
-        grants.await_acknowledged(settings.broker_timeout_s)
-    for partition, records in last.stamps.items():
-        with closing(LogWriter.of(settings, names.stamps, partition)) as stamps:
-            for record in records:
-                stamps.send(record.value, record.headers)
-            stamps.await_acknowledged(settings.broker_timeout_s)
+    topic = settings.own_topics.stamps
+    with closing(OutputWriter(SourceSettings.of(settings, ""))) as output:
+        output.write(response_records(settings.domain, last.answers))
+        for partition, records in last.stamps.items():
+            output.write(Record(topic, partition, record.value, record.headers) for record in records)
 
 
 def _ranges(cut: Cut) -> list[Range]:

@@ -15,11 +15,9 @@ from kafka.errors import KafkaConnectionError
 from waiting import LONG_PAUSE_S, wait_until
 
 from totalorder.bench.harness.usage import descendants
-from totalorder.config import make_settings
 from totalorder.kafka.factory import CLIENTS
 from totalorder.kafka.kafka_python import clients
 from totalorder.local.cluster import LocalCluster
-from totalorder.streaming.query.plan import sink_options
 from totalorder.subscriber import Reader, Subscriber
 
 pytestmark = [pytest.mark.broker, pytest.mark.timeout(2400)]
@@ -96,38 +94,6 @@ def test_delivery_and_causal_order_survive_a_new_partition_a_frozen_leader_and_a
 
         run.measure(kill)  # It fails unless everyone receives every event.
         causes.check(service)
-
-
-@pytest.mark.long
-@pytest.mark.spark
-def test_the_sinks_producer_does_not_keep_reconnecting_to_a_frozen_leader(spark, tmp_path):
-    """A producer that does so fails when its record expires. It is a race, so this runs many producers."""
-    java = spark.sparkContext._gateway.jvm
-    api, serializer = (
-        java.org.apache.kafka.clients.producer,
-        java.org.apache.kafka.common.serialization.StringSerializer(),
-    )
-
-    def write(producers):
-        futures = [producer.send(api.ProducerRecord("stamps", "value")) for producer in producers]
-        wait_until(lambda: all(future.isDone() for future in futures), "all records are written", bound_s=180)
-        assert all(future.get().hasOffset() for future in futures)
-
-    with LocalCluster() as cluster, ExitStack() as stack:
-        with clients.admin(cluster.bootstrap_servers) as admin:
-            admin.create_topics(["stamps"])
-            admin.wait_for_topics(["stamps"], timeout_ms=60_000)
-        leader = cluster.node(cluster.leader("stamps"))
-        settings = make_settings(
-            topics=("a",), checkpoint_dir=str(tmp_path), bootstrap_servers=leader.bootstrap_servers
-        )
-        options = {name.removeprefix("kafka."): value for name, value in sink_options(settings).items()}
-        producers = [api.KafkaProducer(options, serializer, serializer) for _ in range(30)]
-        for producer in producers:
-            stack.callback(producer.close, java.java.time.Duration.ZERO)
-        write(producers)
-        with stopped([leader.pid]):
-            write(producers)
 
 
 @pytest.mark.long

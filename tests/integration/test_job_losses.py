@@ -22,6 +22,7 @@ from totalorder.kafka.kafka_python import clients as kafka_clients
 from totalorder.local.broker import LocalBroker
 from totalorder.sequencer.wire.control import Skipped
 from totalorder.streaming.checkpoint.directory import read_checkpoint
+from totalorder.streaming.driver import cuts_per_trigger
 from totalorder.streaming.recover import recover
 from totalorder.streaming.runner import Sequencer
 from totalorder.subscriber import Event, Lost, Subscriber
@@ -248,23 +249,24 @@ def is_stamped(settings: Settings, log: Log) -> bool:
 
 @pytest.mark.long
 def test_replanned_batch_ignores_the_state_that_its_first_attempt_committed(
-    log: Log, kafka_admin: KafkaAdminClient, spark: SparkSession, domain: str, tmp_path: Path
+    log: Log, kafka_admin: KafkaAdminClient, spark: SparkSession, domain: str, tmp_path: Path, monkeypatch
 ) -> None:
-    """Spark keeps the state of a task that failed to write. The retry has other input and must use the earlier state.
+    """Spark keeps the state of cuts that were not written. The retry has other input and must use the earlier state.
 
     Later processes load the state of the last attempt.
     """
-    settings = settings_for(domain, log.servers, tmp_path / "first", topics=(log.a, log.b), on_data_loss="record")
+    monkeypatch.setattr(cuts_per_trigger, "count_tasks", lambda _: 4)
+    given = {"topics": (log.a, log.b), "on_data_loss": "record", "max_events_per_batch": 3}
+    settings = settings_for(domain, log.servers, tmp_path / "first", **given)
     with Sequencer(settings, spark=spark) as sequencer:
         log.publish(log.a, 3)
         until_stamped(sequencer, log)
     before = read_log(settings)
     limit_stamps(kafka_admin, settings, 1)
-    with Sequencer(settings, spark=spark) as sequencer:
-        log.publish(log.a, 7)
-        log.publish(log.b, 2)
-        with pytest.raises(Error, match=r"RecordTooLarge|larger than"):
-            sequencer.wait(BOUND_S)
+    log.publish(log.a, 7)
+    log.publish(log.b, 2)
+    with pytest.raises(Error, match="MessageSizeTooLarge"), Sequencer(settings, spark=spark) as sequencer:
+        sequencer.wait(BOUND_S)
     facts = read_checkpoint(LocalStore(tmp_path / "first"), "here")
     assert facts.planned == facts.committed + 1
     states = [path.name.partition(".")[0] for path in (tmp_path / "first").glob("query/state/0/0/*.changelog")]

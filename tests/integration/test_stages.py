@@ -15,7 +15,8 @@ from totalorder.jobs.spark.worker_errors import WorkerFailure
 from totalorder.kafka.kafka_python import clients as kafka_clients
 from totalorder.sequencer.wire.control import Subscribe, encode_request
 from totalorder.streaming.driver import cuts_per_trigger
-from totalorder.streaming.query.stages import write_records
+from totalorder.streaming.query.output import Record
+from totalorder.streaming.query.stages import write_partitions
 from totalorder.streaming.runner import Sequencer
 from totalorder.streaming.source.settings import SourceSettings
 
@@ -87,8 +88,9 @@ def test_a_writing_task_leaves_no_gap_after_a_rejected_record(broker, new_topic,
     values = [b"first", os.urandom(2_000_000), b"third"]
 
     with pytest.raises(WorkerFailure, match=f"could not be written to {topic}"):
-        write_records(source, [(topic, 0, None, value, []) for value in values])
-    assert [record.value for record in records(broker.bootstrap_servers, topic)] == [b"first"]
+        write_partitions(source, [Record(topic, 0, value) for value in values])
+    write_partitions(source, [Record(topic, 0, b"of the next task")])
+    assert [record.value for record in records(broker.bootstrap_servers, topic)] == [b"first", b"of the next task"]
 
 
 @pytest.mark.long

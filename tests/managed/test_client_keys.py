@@ -14,12 +14,11 @@ from managed.keys import PASSWORD, Keys, MutualTlsBroker
 
 from totalorder.config import make_settings
 from totalorder.errors import EnvironmentProblem, Error, SettingsError
-from totalorder.kafka.config import check_settings, client_settings
+from totalorder.kafka.config import check_settings, client_settings, spark_options
 from totalorder.kafka.kafka_python import clients as kafka_clients
 from totalorder.kafka.librdkafka.config import consumer_settings
 from totalorder.local.jars import jar_paths, spark_home
 from totalorder.local.java import find_java
-from totalorder.streaming.query.plan import sink_options
 from totalorder.streaming.source.settings import SourceSettings
 
 SPARK_REDACTS = re.compile(r"(?i)secret|password|token|access[.]?key")
@@ -43,6 +42,10 @@ def servers(keys):
 
 def job(kafka, servers="localhost:9092"):
     return make_settings(topics=("events",), checkpoint_dir="x", bootstrap_servers=servers, kafka=kafka)
+
+
+def java_options(settings):
+    return spark_options(settings.kafka) | {"kafka.bootstrap.servers": settings.bootstrap_servers}
 
 
 @pytest.mark.long
@@ -79,7 +82,7 @@ def test_sparks_java_client_connects_with_every_form(keys, servers, tmp_path):
     paths = {}
     for name, form in keys.forms.items():
         try:
-            options = sink_options(job(form, servers)) | {"kafka.compression.type": "none"}
+            options = java_options(job(form, servers))
         except SettingsError:
             continue
         paths[name] = tmp_path / f"{len(paths)}.properties"
@@ -95,13 +98,13 @@ def test_sparks_java_client_connects_with_every_form(keys, servers, tmp_path):
 @pytest.mark.slow
 def test_spark_redacts_every_option_that_holds_a_key(keys):
     for form in keys.forms.values():
-        options = sink_options(job(form)) | {"source": SourceSettings.of(job(form), "folder").encode()}
+        options = java_options(job(form)) | {"source": SourceSettings.of(job(form), "folder").encode()}
         shown = [value for name, value in options.items() if not SPARK_REDACTS.search(f"{name} {value}")]
         assert not [value for value in shown if "PRIVATE KEY" in value or PASSWORD in value]
 
 
 def test_a_key_file_that_java_can_read_is_not_sent_to_the_executors(keys):
-    options = sink_options(job(keys.forms["PKCS#8"]))
+    options = java_options(job(keys.forms["PKCS#8"]))
     assert options["kafka.ssl.keystore.location"] == keys.path("pkcs8.pem")
     assert "PRIVATE KEY" not in str(options)
 
@@ -125,7 +128,7 @@ def test_mistakes_are_named_without_the_secrets(keys):
         ("inline", {"ssl.keystore.location": keys.path("sec1.pem")}, "Conflicting settings"),
         ("separate files", {"ssl.key.location": key}, "holds PEM text instead of a path"),
     ]:
-        for use in (check_settings, lambda kafka: sink_options(job(kafka))):
+        for use in (check_settings, lambda kafka: java_options(job(kafka))):
             with pytest.raises(SettingsError, match=message) as error:
                 use(keys.forms[form] | changes)
             assert not [secret for secret in (key[40:60], "-pass") if secret in str(error.value)]
@@ -137,7 +140,7 @@ def test_a_key_type_that_java_cannot_read_is_refused_for_the_job(keys):
     form = keys.forms["PKCS#8"] | {"ssl.keystore.location": keys.join("ed.pem", "ed25519.key", "ed25519-chain.crt")}
     check_settings(form)
     with pytest.raises(SettingsError, match=r"Ed25519.*Use an RSA or ECDSA key"):
-        sink_options(job(form))
+        java_options(job(form))
 
 
 def test_pkcs12_without_cryptography_names_the_package(keys, monkeypatch):
@@ -151,4 +154,4 @@ def test_keepalive_is_accepted_by_all_clients(value):
     kafka = job({"socket.keepalive.enable": value}).kafka
     assert (socket.SOL_SOCKET, socket.SO_KEEPALIVE, value) in client_settings(kafka, "consumer")["socket_options"]
     assert consumer_settings("localhost:9092", kafka)["socket.keepalive.enable"] == str(value).lower()
-    assert "keepalive" not in str(sink_options(job(kafka)))
+    assert "keepalive" not in str(java_options(job(kafka)))

@@ -15,7 +15,6 @@ from totalorder.jobs.spark.worker_errors import error_from, explained
 from totalorder.jobs.storage.files import LocalStore
 from totalorder.streaming.checkpoint.domain_record import DomainRecord
 from totalorder.streaming.driver import query_runner
-from totalorder.streaming.query.plan import sink_options
 from totalorder.streaming.runner import Sequencer
 
 
@@ -138,12 +137,3 @@ def test_a_refused_login_restarts_the_query_only_after_a_batch(tmp_path, monkeyp
     with capture_logs() as logs:
         job._runner.pause_or_raise(error_from(text), text)
     assert [line["event"] for line in logs] == ["starting the query again"]
-
-
-def test_the_sink_has_a_short_timeout_unless_the_link_is_slow_or_the_user_sets_one(tmp_path):
-    def timeout_ms(is_link_slow=False, **more):
-        settings = make_settings(topics=("a",), checkpoint_dir=str(tmp_path), **more)
-        return sink_options(settings, is_link_slow=is_link_slow)["kafka.request.timeout.ms"]
-
-    assert (timeout_ms(), timeout_ms(is_link_slow=True)) == ("7500", "30000")
-    assert timeout_ms(kafka={"request.timeout.ms": "45000"}) == "45000"

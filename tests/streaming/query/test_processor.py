@@ -3,6 +3,7 @@
 import json
 from collections.abc import Mapping, Sequence
 from typing import Any
+from unittest import mock
 
 import numpy as np
 import pandas as pd
@@ -22,8 +23,10 @@ from totalorder.sequencer.topic_managers import TopicManagers
 from totalorder.sequencer.wire.control import Answer, Claim, Subscribe, decode_answer, encode_claim, encode_request
 from totalorder.sequencer.wire.stamps_codec import StampsAssembler
 from totalorder.streaming.checkpoint.replay import EarlierOutput
+from totalorder.streaming.query import operators
 from totalorder.streaming.query.operators import StepProcessor
-from totalorder.streaming.query.processor import OUTPUT_COLUMNS, OperatorPlan, remembered
+from totalorder.streaming.query.output import Record
+from totalorder.streaming.query.processor import OperatorPlan, remembered
 from totalorder.streaming.source.batches import CHUNK, TIME_MS
 from totalorder.streaming.source.rows import InitialState, encode_seed
 from totalorder.streaming.source.settings import SourceSettings
@@ -98,9 +101,11 @@ def frame(rows: Sequence[Row], time_ms: int = 1000) -> pd.DataFrame:
 
 
 def run(made: StepProcessor, frames: list[pd.DataFrame]) -> pd.DataFrame:
-    (output,) = made.handleInputRows((np.int32(0),), iter(frames), None)
-    assert list(output.columns) == list(OUTPUT_COLUMNS)
-    return output
+    """Returns the records that the trigger writes, each with its statistics."""
+    with mock.patch.object(operators, "write_records") as write:
+        (row,) = made.handleInputRows((np.int32(0),), iter(frames), None)
+    _, records = write.call_args.args
+    return pd.DataFrame(records, columns=Record._fields).assign(figures=row["figures"].item())
 
 
 def contents(output: pd.DataFrame) -> tuple[list[Answer], list[tuple[int, int, str]]]:
@@ -114,7 +119,7 @@ def contents(output: pd.DataFrame) -> tuple[list[Answer], list[tuple[int, int, s
             answers.append(decode_answer(record["value"]))
         else:
             assert record["topic"] == "d.stamps"
-            headers = {header["key"]: header["value"] for header in record["headers"]}
+            headers = dict(record["headers"])
             done = assemblers[record["partition"]].add(record["value"], headers)
             if done is not None:
                 batches.append((done.partition, done.batch, done.digest))
@@ -321,7 +326,7 @@ def told(output: pd.DataFrame) -> tuple[list[State], pd.DataFrame]:
     """Splits an output into the complete snapshot states and the remaining records."""
     states = []
     for row in output[output.topic == "d.state"].to_dict("records"):
-        headers = {header["key"]: header["value"].decode() for header in row["headers"]}
+        headers = {key: value.decode() for key, value in row["headers"]}
         assert (row["partition"], row["key"], headers["kind"], headers["parts"]) == (0, None, "part", "1")
         raw = unzstd(row["value"])
         middle = 8 + int.from_bytes(raw[:8], "little")

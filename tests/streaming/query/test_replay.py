@@ -7,7 +7,7 @@ import pytest
 from builders.chunks import chunk_of, frame_of
 
 from totalorder.config import make_settings
-from totalorder.jobs.spark.worker_errors import WorkerFailure
+from totalorder.errors import StateError
 from totalorder.jobs.topics.output_tail import OutputTail, Tail
 from totalorder.sequencer.batch import Row
 from totalorder.sequencer.engine import EngineConfig
@@ -34,7 +34,7 @@ def run(rows, written):
     )
     parts = GroupParts(SimpleNamespace(getOption=None, update=lambda _: None))
     output = processor.OperatorStep(plan).run([frame_of([chunk_of(rows)], 1000)], parts)
-    return list(zip(output["topic"], output["partition"], output["value"], strict=True))
+    return [(record.topic, record.partition, record.value) for record in output.records]
 
 
 def written_by(partition, topic):
@@ -51,7 +51,7 @@ def written_by(partition, topic):
 def test_a_replay_is_identical_or_stops(first) -> None:
     written = written_by(*first)
     assert run(ROWS, written) == run(ROWS, OutputTail())
-    with pytest.raises(WorkerFailure, match=r"Replayed batch differs: batch 1 .*min\.compaction\.lag\.ms"):
+    with pytest.raises(StateError, match=r"Replayed batch differs: batch 1 .*min\.compaction\.lag\.ms"):
         run(ROWS[1:], written)
 
 
@@ -65,5 +65,5 @@ def test_a_retried_task_compares_with_what_is_written_by_now(monkeypatch) -> Non
     monkeypatch.setattr(replay, "read_written", lambda *_: written)
     assert run(ROWS[1:], OutputTail())
     monkeypatch.setattr(processor.TaskContext, "get", lambda: SimpleNamespace(attemptNumber=lambda: 1))
-    with pytest.raises(WorkerFailure, match="Replayed batch differs"):
+    with pytest.raises(StateError, match="Replayed batch differs"):
         run(ROWS[1:], OutputTail())

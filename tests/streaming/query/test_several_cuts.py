@@ -20,7 +20,7 @@ from totalorder.sequencer.wire import control
 from totalorder.sequencer.wire.stamps_codec import decode_part
 from totalorder.streaming.query.operators import GroupParts
 from totalorder.streaming.query.processor import OperatorPlan, OperatorStep
-from totalorder.streaming.query.stages import KAFKA_COLUMNS, read_cut, stamp_cut
+from totalorder.streaming.query.stages import encode_jobs, read_cut, stamp_cut
 from totalorder.streaming.source.batches import CHUNK, TIME_MS
 from totalorder.streaming.source.settings import SourceSettings
 
@@ -43,13 +43,12 @@ class Job:
 
     def alone(self, cuts, time_ms):
         """Return the records of the cuts, each run as a trigger in the operator's task."""
-        frames = [self.operate([cut], time_ms)[list(KAFKA_COLUMNS)] for cut in cuts]
-        return [record for frame in frames for record in frame.itertuples(index=False, name=None)]
+        return [record for cut in cuts for record in self.operate([cut], time_ms).records]
 
     def together(self, cuts, time_ms, pick):
         """Return the records of the cuts, run as one trigger whose tasks finish in any order."""
         read = [read_cut(self.source, None, cut) for cut in enumerate(cuts)]
-        (jobs,) = self.operate([cut.row for cut in pick.sample(read, len(read))], time_ms)["value"]
+        jobs = encode_jobs(self.operate([cut.row for cut in pick.sample(read, len(read))], time_ms).jobs)
         order = pick.sample(range(len(cuts)), len(cuts))
         made = {number: list(stamp_cut(jobs, number, read[number].events)) for number in order}
         return [record for number in sorted(made) for record in made[number]]
@@ -109,7 +108,7 @@ def cuts_of(rows, ends):
 
 def meaning(records):
     """Return the stamps and responses without what names a batch or a topic's id, or is only a lower bound."""
-    stamps = [decode_part(value) for topic, _, _, value, _ in records if topic == "d.stamps"]
+    stamps = [decode_part(record.value) for record in records if record.topic == "d.stamps"]
     events = {
         g: (one.sources[source], offset, crc, keyframe)
         for one in stamps
@@ -117,7 +116,7 @@ def meaning(records):
             one.rows.g, one.rows.source, one.rows.offset, one.rows.crc, one.rows.keyframe, strict=True
         )
     }
-    answers = [control.decode_answer(value) for topic, _, _, value, _ in records if topic == "d.grants"]
+    answers = [control.decode_answer(record.value) for record in records if record.topic == "d.grants"]
     answers = [replace(one, ids={}, next_offsets={}) if isinstance(one, control.Grant) else one for one in answers]
     return events, full_stamps(stamps, undelta=False), [replace(one, batch=1) for one in answers]
 
@@ -161,7 +160,7 @@ def test_the_operator_receives_counts_whatever_the_number_of_events():
 
 def test_a_task_that_reads_its_cut_again_stamps_only_the_events_that_were_counted():
     job, cuts = plain_cuts(3, 3)
-    (jobs,) = job.operate([read_cut(job.source, None, cut).row for cut in enumerate(cuts)], 0)["value"]
+    jobs = encode_jobs(job.operate([read_cut(job.source, None, cut).row for cut in enumerate(cuts)], 0).jobs)
     assert list(stamp_cut(jobs, 1, read_cut(job.source, None, (1, cuts[1])).events))
     _, compacted = plain_cuts(3, 2)
     with pytest.raises(WorkerFailure, match=r"cut 2 was read twice.*min\.compaction\.lag\.ms"):

@@ -6,8 +6,7 @@ long for a new connection to the same broker. It extends the timeout by any dela
 
 from totalorder.kafka.config import MAX_IDLE, MAX_IDLE_MS
 
-JAVA_DEFAULT_S = 30.0
-_MIN_S = 5.0
+_MIN_S, _JAVA_DEFAULT_S = 5.0, 30.0
 _METADATA_AGE_MS = 3_000
 """By default, a client whose broker is silent would keep its leaders for five minutes."""
 _RECONNECT_BACKOFF_MS = 1_000
@@ -18,7 +17,7 @@ the frozen broker before it retries the metadata request, so it can repeat that 
 
 def java_timeouts(request_timeout_s: float) -> dict[str, str]:
     """Returns Spark options that limit a request to about this time. The user's settings should override them."""
-    timeout_ms = str(round(1000 * min(JAVA_DEFAULT_S, max(_MIN_S, request_timeout_s))))
+    timeout_ms = str(round(1000 * min(_JAVA_DEFAULT_S, max(_MIN_S, request_timeout_s))))
     return {
         "kafka.request.timeout.ms": timeout_ms,
         "kafka.metadata.max.age.ms": str(_METADATA_AGE_MS),

@@ -19,7 +19,7 @@ from totalorder.local.jars import jar_paths
 
 _KAFKA = "org/apache/spark/sql/kafka010/KafkaSourceProvider.class", ("spark-", "kafka-", "commons-pool2-")
 _DELTA = "io/delta/tables/DeltaTable.class", ("delta-", "unitycatalog-")
-"""A class of each library that the jobs need, and how the names of the library's jars start."""
+"""A class of each library that lineage needs, and how the names of the library's jars start."""
 _LOG4J_OF_SPARK = "org/apache/spark/log4j2-defaults.properties"
 _SET_SPARKS_OWN = "org$apache$spark$internal$Logging$$defaultSparkLog4jConfig_$eq"
 _DRAIN_S = 5.0
@@ -40,11 +40,12 @@ def option(name: str) -> str | None:
 
 
 def add_jars(conf: SparkConf) -> None:
-    """Adds the libraries that the job needs and the JVM lacks. Executors get them through spark.jars."""
+    """Adds the libraries that lineage needs and the JVM lacks. Executors get them through spark.jars."""
+    if "io.delta." not in conf.get("spark.sql.extensions", ""):
+        return
     jvm = connect()
     loader = jvm.java.lang.Thread.currentThread().getContextClassLoader()
-    needed = (_KAFKA, _DELTA) if "io.delta." in conf.get("spark.sql.extensions", "") else (_KAFKA,)
-    missing = tuple(name for one, names in needed if loader.getResource(one) is None for name in names)
+    missing = tuple(name for one, names in (_KAFKA, _DELTA) if loader.getResource(one) is None for name in names)
     if missing and hasattr(loader, "addURL"):
         paths = jar_paths("spark", missing)
         for path in paths:

@@ -115,11 +115,6 @@ def is_refused_for_now(message: str, *, has_worked: bool) -> bool:
     return found is not None and (has_worked or is_transient_refusal(found[1]))
 
 
-def has_timed_out(message: str) -> bool:
-    """Returns whether a query failed because Spark's Kafka client ran out of retries."""
-    return _RETRIABLE.search(message) is not None
-
-
 def is_transient_failure(message: str) -> bool:
     """Returns whether a query failure is transient, so that a restart may help. `message` comes from `failure_message`.
 

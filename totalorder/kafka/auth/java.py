@@ -3,7 +3,7 @@
 import re
 from collections.abc import Mapping
 
-from totalorder.errors import EnvironmentProblem, Error, LimitExceeded, SettingsError
+from totalorder.errors import EnvironmentProblem, Error, SettingsError
 from totalorder.kafka.auth import logins
 from totalorder.kafka.auth.jaas import jaas_line, module_of, unshaded
 from totalorder.kafka.auth.logins import CALLBACK, CLIENT_HANDLER, ENDPOINT, JAAS, LOGIN_HANDLER
@@ -84,7 +84,7 @@ def _taken(settings: dict[str, str], *names: str) -> str | None:
 
 
 def java_failure(message: str) -> Error | None:
-    """Explains a failure of the Java client that settings, permissions or a size limit caused, or returns None."""
+    """Explains a failure of the Java client that settings or permissions caused, or returns None."""
     if found := re.search(r"Invalid value ([\w.$]+) for configuration (sasl[\w.]+): Class .* not be found", message):
         package = _MSK_JAR if found[1] == logins.MSK_HANDLER else "GROUP:ARTIFACT:VERSION"
         return EnvironmentProblem(
@@ -94,13 +94,8 @@ def java_failure(message: str) -> Error | None:
     if found := re.search(r"Not authorized to access topics: \[([\w., -]+)\]", message):
         return Error(
             f"Missing permission: Spark's Kafka client may not use topic {found[1]}",
-            remedy="The sequencer needs Write on it, and the lineage job Read. `totalorder check` prints the ACLs",
+            remedy="The lineage job needs Read on it. `totalorder check` prints the ACLs",
         )
     if found := re.search(r"SaslAuthenticationException: ([^\n]{1,300})", message):
         return SettingsError(f"Kafka refused the login of Spark's client: {found[1]}", remedy=f"Correct kafka.{JAAS}")
-    if found := re.search(r"Record(?:Batch)?TooLargeException: ([^\n]{1,300})", message):
-        return LimitExceeded(
-            f"Record is too large for the stamps or grants topic: {found[1]}",
-            remedy="Increase max.message.bytes of both topics, up to 16777216, and start the job again",
-        )
     return None

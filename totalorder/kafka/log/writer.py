@@ -295,9 +295,9 @@ def too_large(body: bytes) -> str:
     return f"it has {len(body):,} bytes, and the limit is {OWN_MAX_BYTES:,}"
 
 
-def compression_of(kafka: Mapping[str, str]) -> str:
+def compression_of(kafka: Mapping[str, str], default: str = "none") -> str:
     """Returns the user's `compression.type`."""
-    return client_settings(kafka, "producer").get("compression_type") or "none"
+    return client_settings(kafka, "producer").get("compression_type", default) or "none"
 
 
 def write(settings: ConnectionSettings, topic: str, value: bytes, headers: Headers = ()) -> int:

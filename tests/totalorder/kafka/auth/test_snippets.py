@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given, strategies as st
 
 from totalorder.config import make_settings
-from totalorder.errors import EnvironmentProblem, LimitExceeded, SettingsError
+from totalorder.errors import EnvironmentProblem, SettingsError
 from totalorder.kafka.auth import logins, tokens
 from totalorder.kafka.auth.jaas import user_and_password
 from totalorder.kafka.auth.java import java_failure
@@ -232,5 +232,4 @@ def test_failures_of_the_java_client_are_explained():
         "topic d.stamps"
         in java_failure("TopicAuthorizationException: Not authorized to access topics: [d.stamps]").what
     )
-    assert isinstance(java_failure("org.apache.kafka.common.errors.RecordTooLargeException: large"), LimitExceeded)
     assert java_failure("org.apache.kafka.common.errors.TimeoutException: late") is None
