@@ -62,7 +62,7 @@ test-unit:
 	@$(PYTHON) scripts/setup.py --no-java
 	@$(PYTEST) -m "not slow and not long and not broker and not spark" $(ARGS)
 
-# The other tests that CI runs. It sets SHARE to a number, which adds that share of the long tier.
+# The other tests that CI runs. It sets SHARE to a number, which chooses a share of their cases and of the long tier.
 SHARE ?=
 test-slow: browser
 	@$(PYTEST) -m "slow and not long or share" $(if $(SHARE),--share=$(SHARE)) $(ARGS)

@@ -62,7 +62,7 @@ from totalorder.sinks.schema import PROOFS_NAME, TABLES
 from totalorder.sinks.session import QUICK, end_session, start_delta_session
 from totalorder.sinks.settings import LineageSettings
 from totalorder.sinks.tables import LineageTables, Stopped
-from totalorder.sinks.tasks.executors import Executors
+from totalorder.sinks.tasks.executors import Executors, start_workers
 from totalorder.sinks.writer import LineageWriter, RowCounts
 
 READY = "lineage ready"
@@ -253,6 +253,8 @@ class Lineage:
         is_soon_over = self._until_caught_up and self._is_small(facts)
         spark = _session(self.settings, QUICK if is_soon_over else {}, inherited_fd, self._stopping, self._given_spark)
         self._ends.callback(end_session, spark)
+        if self._given_spark is None:
+            threading.Thread(target=start_workers, args=(spark,), name="totalorder-workers", daemon=True).start()
         return spark
 
     def _is_small(self, facts: Mapping[str, TopicFacts]) -> bool:

@@ -11,7 +11,6 @@ from pyspark.sql import DataFrame, SparkSession
 
 from totalorder.config import make_settings
 from totalorder.jobs.spark import pinned
-from totalorder.jobs.spark.cores import count_cores
 from totalorder.jobs.spark.session import given_name, given_option, quietly, start_session, stop_session
 from totalorder.local.java import SHORT_RUN
 
@@ -74,11 +73,6 @@ def _extensions(spark: Mapping[str, str]) -> str:
     """Returns the platform's SQL extensions, the user's and Delta's, each once."""
     listed = ",".join((given_option(_EXTENSIONS) or "", spark.get(_EXTENSIONS, ""), _DELTA))
     return ",".join(dict.fromkeys(listed.replace(",", " ").split()))
-
-
-def parallelism(spark: SparkSession) -> int:
-    """Returns the number of the executors' cores, or `spark.default.parallelism` if that is larger."""
-    return max(count_cores(spark.sparkContext), int(spark.sparkContext.defaultParallelism))
 
 
 def to_frame(spark: SparkSession, rows: pa.Table) -> DataFrame:

@@ -14,7 +14,7 @@ import skips
 from hypothesis import settings
 from kafka import KafkaAdminClient
 from kafka.errors import InvalidReplicationFactorError, TopicAlreadyExistsError
-from tiers import markers_of, share_of
+from tiers import markers_of, other_cases, share_of
 from waiting import wait_until
 
 from totalorder.common import wait_notice
@@ -36,7 +36,7 @@ _SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--share", type=int, metavar="NUMBER", help="give this share of the long tier the marker share")
+    parser.addoption("--share", type=int, metavar="NUMBER", help="run this share of the slow cases and long tests")
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -74,6 +74,15 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     if (number := config.getoption("share")) is not None:
         for item in share_of(items, number):
             item.add_marker("share")
+        for item in other_cases(items, number):
+            item.add_marker("long")
+
+
+@pytest.hookimpl(trylast=True)
+def pytest_runtest_logreport(report: pytest.TestReport) -> None:
+    """Name a failure at once, because a run that is stopped prints no summary."""
+    if report.failed and "PYTEST_XDIST_WORKER" not in os.environ:
+        os.write(2, f"\nfailed: {report.nodeid}\n{report.longreprtext[-1_000:]}\n".encode())
 
 
 def pytest_collection_finish() -> None:

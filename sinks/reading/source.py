@@ -15,6 +15,7 @@ from pyspark.sql import (
 )
 
 from totalorder.errors import RUN_UPGRADE, EventsLost, PreflightFailed
+from totalorder.jobs.spark.cores import count_tasks
 from totalorder.jobs.spark.kafka_timeouts import java_timeouts
 from totalorder.jobs.topics.facts import TopicFacts
 from totalorder.kafka.config import spark_options
@@ -25,7 +26,6 @@ from totalorder.sinks.decode import BEGIN_OTHER_TABLES, LogRecord
 from totalorder.sinks.reading.headings import Heading, deleted, pickled_headings
 from totalorder.sinks.reading.history import restored
 from totalorder.sinks.resume import Marks
-from totalorder.sinks.session import parallelism
 from totalorder.sinks.settings import LineageSettings
 
 Offsets = dict[str, dict[int, int]]
@@ -121,7 +121,7 @@ def stream(spark: SparkSession, settings: LineageSettings, begin: Offsets) -> Da
         reader.option("subscribe", ",".join(sorted(begin)))
         .option("startingOffsets", json.dumps(begin))
         .option("maxOffsetsPerTrigger", settings.batch_records)
-        .option("minPartitions", parallelism(spark))
+        .option("minPartitions", count_tasks(spark.sparkContext))
         .option("includeHeaders", "true")
         .load()
     )

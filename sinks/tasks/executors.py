@@ -1,22 +1,25 @@
 """Runs the tasks on Spark, and commits all their rows at once. A task that fails leaves the table unchanged."""
 
 from collections.abc import Sequence
+from contextlib import suppress
 from functools import partial, reduce
 from typing import NamedTuple
 
 import pyarrow as pa
 import pyarrow.compute as pc
+from py4j.protocol import Py4JError
+from pyspark.errors import PySparkException
 from pyspark.sql import (
     DataFrame,
     SparkSession,
     functions as F,  # noqa: N812
 )
 
+from totalorder.jobs.spark.cores import count_tasks
 from totalorder.sinks.reading.damage import AcceptedDamage
 from totalorder.sinks.reading.events import TaskClient
 from totalorder.sinks.reading.headings import Heading
 from totalorder.sinks.schema import TABLES
-from totalorder.sinks.session import parallelism
 from totalorder.sinks.settings import LineageSettings
 from totalorder.sinks.tables import LineageTables
 from totalorder.sinks.tasks import rows
@@ -41,6 +44,12 @@ _STORED = {
 }
 
 
+def start_workers(spark: SparkSession) -> None:
+    """Starts the executors' Python workers, which takes seconds. The first real task reports any failure."""
+    with suppress(PySparkException, Py4JError, AttributeError, OSError):  # Spark may have stopped.
+        spark.range(1, numPartitions=1).mapInArrow(lambda batches: batches, "id long").toArrow()
+
+
 class Executors:
     """Appends rows that this process never sees."""
 
@@ -57,7 +66,7 @@ class Executors:
     @property
     def cores(self) -> int:
         """The number of tasks into which a commit is divided now."""
-        return parallelism(self._spark)
+        return count_tasks(self._spark.sparkContext)
 
     def append_events(self, plan: Plan[BatchPlace]) -> Report:
         """Appends the events of the plan's batches."""

@@ -6,35 +6,34 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 
 from py4j.protocol import Py4JError
-from pyspark import SparkContext
+from pyspark.errors import PySparkException
 from pyspark.sql import SparkSession
 
-from totalorder.jobs.spark.cores import count_cores
+from totalorder.jobs.spark.cores import count_tasks, may_grow
 from totalorder.streaming.checkpoint.mailbox import READ, TALLIES, SourceMailbox
+from totalorder.streaming.driver.executor_requests import ExecutorRequests
 
 _COUNT_EVERY_S = 2.0
+_SPARK_ERRORS = (Py4JError, PySparkException, AttributeError)
+"""The last is from a stopped session."""
 
 
 def serve(spark: SparkSession, mailbox: SourceMailbox, read: Callable[[Sequence[bytes]], list[bytes]]) -> None:
     """Reports the number of tasks to the source, and runs its reads until its mailbox is removed or Spark stops."""
-    counted_s = -math.inf
+    counted_s, requests = -math.inf, None
     with suppress(OSError):
         while mailbox.folder.exists():
             if time.monotonic() >= counted_s + _COUNT_EVERY_S:
                 counted_s = time.monotonic()
-                with suppress(Py4JError, AttributeError):  # The last is from a stopped session.
-                    mailbox.give_tasks(count_tasks(spark.sparkContext))
+                with suppress(*_SPARK_ERRORS):
+                    context = spark.sparkContext
+                    mailbox.give_tasks(count_tasks(context))
+                    if may_grow(context):
+                        requests = requests or ExecutorRequests(context)
+                        requests.withdraw_if_calm(counted_s)
             if (request := mailbox.take(READ)) is not None:
-                mailbox.put(TALLIES, (request[0], read(request[1])))
-
-
-def count_tasks(context: SparkContext) -> int:
-    """Returns how many tasks a stage should have.
-
-    Dynamic allocation adds executors only for tasks that have to wait, so it gets more tasks than there are cores.
-    """
-    conf = context.getConf()
-    if (chosen := conf.get("spark.default.parallelism")) is not None:
-        return int(chosen)
-    may_grow = (conf.get("spark.dynamicAllocation.enabled") or "").lower() == "true"
-    return count_cores(context) * (2 if may_grow else 1)
+                cut, plans = request
+                mailbox.put(TALLIES, (cut, read(plans)))
+                if requests is not None:
+                    with suppress(*_SPARK_ERRORS):
+                        requests.note_trigger(len(plans), time.monotonic())

@@ -139,8 +139,6 @@ def test_one_order_through_added_and_killed_executors_and_drivers(domain, folder
     dynamic |= {"executorIdleTimeout": "1h"}
     options = [f"--spark=spark.dynamicAllocation.{name}={value}" for name, value in dynamic.items()]
     options += ["--spark=spark.deploy.maxExecutorRetries=-1"]
-    # A frozen broker then holds only the first record of each partition.
-    options += ["--kafka=max.in.flight.requests.per.connection=1", "--kafka=batch.size=1"]
     cluster = (domain, folder, "local-cluster[4,1,1024]", *options)
 
     with Driver(*cluster) as job:

@@ -8,7 +8,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from tiers import SHARES, markers_of, share_of
+from tiers import CASE_SHARES, SHARES, markers_of, other_cases, share_of
 
 SKIPPING = """
 import pytest
@@ -63,6 +63,32 @@ def test_consecutive_shares_have_each_long_test_once():
 
     assert sorted(item.name for share in shares for item in share) == list(range(1, 1_001, 2))
     assert max(map(len, shares)) - min(map(len, shares)) <= 1
+
+
+def cases(test, count, marker="slow", parameter="case"):
+    return [
+        SimpleNamespace(
+            nodeid=f"tests/{test}[{at}]",
+            callspec=SimpleNamespace(params={parameter: at}),
+            get_closest_marker={marker: True}.get,
+        )
+        for at in range(count)
+    ]
+
+
+@pytest.mark.parametrize("count", [1, 2, 3, 10])
+def test_each_share_has_a_case_of_a_slow_test_and_consecutive_ones_have_all(count):
+    items = cases("test_a.py::test_a", count)
+    left_out = [other_cases(items, number) for number in range(77, 77 + CASE_SHARES)]
+    kept = [{item.nodeid for item in items if item not in others} for others in left_out]
+
+    assert all(1 <= len(share) <= -(-count // CASE_SHARES) for share in kept)
+    assert len(set().union(*kept)) == count
+
+
+def test_every_share_has_all_end_to_end_cases_seeds_and_fast_cases():
+    items = cases("integration/test_a.py::test_a", 3) + cases("test_a.py::test_a", 3, parameter="seed")
+    assert other_cases(items + cases("test_a.py::test_b", 3, marker="fast"), 0) == []
 
 
 @pytest.mark.parametrize(

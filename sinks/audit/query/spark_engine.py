@@ -26,6 +26,7 @@ from pyspark.sql.types import (
 )
 from pyspark.sql.udtf import UserDefinedTableFunction
 
+from totalorder.jobs.spark.cores import count_tasks
 from totalorder.jobs.storage.files import files_of
 from totalorder.sinks.audit.cycles import CycleFinder
 from totalorder.sinks.audit.definitions import audits, words_used
@@ -38,7 +39,7 @@ from totalorder.sinks.decode import RECORD_KEY
 from totalorder.sinks.delta_api import is_table
 from totalorder.sinks.local_reader import read_small
 from totalorder.sinks.schema import PROOFS_NAME, TABLES
-from totalorder.sinks.session import INTERPRETED, parallelism, to_frame
+from totalorder.sinks.session import INTERPRETED, to_frame
 
 SHUFFLE_PARTITIONS = "spark.sql.shuffle.partitions"
 FEW_ROWS = INTERPRETED | {SHUFFLE_PARTITIONS: "1", "spark.sql.adaptive.enabled": "false"}
@@ -184,7 +185,7 @@ class SparkEngine(Engine):
 def shuffle_conf(spark: SparkSession, chosen: Mapping[str, str]) -> dict[str, str]:
     """Returns the settings that divide the audits among the cores. Values that the user has `chosen` come first."""
     own = {
-        SHUFFLE_PARTITIONS: str(_TASKS_PER_CORE * parallelism(spark)),
+        SHUFFLE_PARTITIONS: str(_TASKS_PER_CORE * count_tasks(spark.sparkContext)),
         # Spark would not broadcast a table with few keys, such as one subscriber's grants. One task would then join all
         # of that subscriber's rows.
         "spark.sql.adaptive.nonEmptyPartitionRatioForBroadcastJoin": "0",

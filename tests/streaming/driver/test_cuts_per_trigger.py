@@ -6,15 +6,16 @@ from types import SimpleNamespace
 import pytest
 from waiting import wait_until
 
+from totalorder.jobs.spark import cores
 from totalorder.streaming.checkpoint.mailbox import TALLIES, SourceMailbox
 from totalorder.streaming.driver import cuts_per_trigger
 
 
 @pytest.fixture
 def context(monkeypatch):
-    monkeypatch.setattr(cuts_per_trigger, "count_cores", lambda context: context.cores)
+    monkeypatch.setattr(cores, "count_cores", lambda context: context.cores)
     conf = {}
-    return SimpleNamespace(cores=4, conf=conf, getConf=lambda: conf)
+    return SimpleNamespace(cores=4, conf=conf, _conf=conf, _jsc=SimpleNamespace(isLocal=lambda: False))
 
 
 @pytest.mark.parametrize(
@@ -28,7 +29,7 @@ def context(monkeypatch):
 )
 def test_the_tasks_follow_the_cores_unless_spark_is_told_otherwise(conf, tasks, context):
     context.conf.update(conf)
-    assert cuts_per_trigger.count_tasks(context) == tasks
+    assert cores.count_tasks(context) == tasks
 
 
 def test_the_source_follows_the_cores_and_gets_the_tallies_of_its_own_trigger(context, monkeypatch):

@@ -1,4 +1,4 @@
-"""Counts the cores of a Spark application's executors."""
+"""Counts the cores of a Spark application's executors, and the tasks that they should get."""
 
 from typing import Any
 
@@ -18,3 +18,19 @@ def count_cores(context: SparkContext) -> int:
         return max(1, int(scala.maxNumConcurrentTasks(scala.resourceProfileManager().defaultResourceProfile())))
     except Py4JError:  # Spark has no public call for this, and a platform may withhold it.
         return int(context.defaultParallelism)
+
+
+def count_tasks(context: SparkContext) -> int:
+    """Returns how many tasks a stage should have.
+
+    Dynamic allocation adds executors only for tasks that have to wait, so it gets more tasks than there are cores.
+    """
+    if (chosen := context._conf.get("spark.default.parallelism")) is not None:  # `getConf` would copy all settings.
+        return int(chosen)
+    return count_cores(context) * (2 if may_grow(context) else 1)
+
+
+def may_grow(context: SparkContext) -> bool:
+    """Returns whether dynamic allocation applies. Spark ignores it without a cluster."""
+    is_enabled = (context._conf.get("spark.dynamicAllocation.enabled") or "").lower() == "true"
+    return is_enabled and not context._jsc.isLocal()
