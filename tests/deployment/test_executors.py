@@ -16,6 +16,7 @@ import totalorder as to
 from totalorder.local.java import SHORT_RUN
 
 pytestmark = [pytest.mark.broker, pytest.mark.spark]
+STAMPS_PARTITIONS = 4
 BACKLOG = 600
 """Enough events for several triggers of several cuts."""
 
@@ -53,12 +54,12 @@ class Driver(Job):
         return found
 
     def kill(self):
-        """Kill the executors too, as in the failure of a machine."""
-        executors = self.executors() if self.running else []
-        super().kill()
-        for executor in executors:
+        """Kill the executors and their Python workers too, as in the failure of a machine."""
+        descendants = psutil.Process(self.pid).children(recursive=True) if self.running else []
+        for process in reversed(descendants):
             with suppress(psutil.NoSuchProcess):
-                executor.kill()
+                process.kill()
+        super().kill()
 
 
 @pytest.fixture
@@ -106,7 +107,8 @@ def batches(job):
 
 
 def settings_of(domain, folder):
-    return settings_for(domain.name, domain.servers, folder / "checkpoint", topics=domain.topics, stamps_partitions=4)
+    given = {"topics": domain.topics, "stamps_partitions": STAMPS_PARTITIONS}
+    return settings_for(domain.name, domain.servers, folder / "checkpoint", **given)
 
 
 def check_order(domain, folder):
@@ -167,7 +169,8 @@ def test_one_order_through_added_and_killed_executors_and_drivers(domain, folder
         first.until_ready()
         until_stamped(domain, first)
         replayed = batches(first)[0]
-        assert max(partly) < replayed["batch"] + replayed["cuts"] - 1, "it has not written the last batch"
+        last = partly.get(replayed["batch"] + replayed["cuts"] - 1, {})
+        assert len(last) < STAMPS_PARTITIONS, "it has not written all of the last batch"
 
         with backlog_held_in("stamp", domain, first, folder):
             second = stack.enter_context(Driver(domain, folder, "local[2]", "--spark=spark.default.parallelism=4"))

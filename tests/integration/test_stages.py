@@ -14,7 +14,7 @@ from totalorder.errors import Error
 from totalorder.jobs.spark.worker_errors import WorkerFailure
 from totalorder.kafka.kafka_python import clients as kafka_clients
 from totalorder.sequencer.wire.control import Subscribe, encode_request
-from totalorder.streaming.driver import cuts_per_trigger
+from totalorder.streaming.driver import cuts_per_trigger, startup
 from totalorder.streaming.query.output import Record
 from totalorder.streaming.query.stages import write_partitions
 from totalorder.streaming.runner import Sequencer
@@ -45,9 +45,13 @@ def until_stamped(sequencer, events):
 
 
 @pytest.mark.usefixtures("no_snapshots")
+@pytest.mark.parametrize(
+    "operator", ["transformWithState", pytest.param("applyInPandasWithState", marks=pytest.mark.long)]
+)
 def test_a_backlog_gets_a_task_for_each_cut_and_a_lone_cut_one_task(
-    broker, spark, new_topic, unique_name, tmp_path, monkeypatch
+    operator, broker, spark, new_topic, unique_name, tmp_path, monkeypatch
 ):
+    monkeypatch.setattr(startup, "choose_operator", lambda _: operator)
     monkeypatch.setattr(cuts_per_trigger, "count_tasks", lambda _: 4)
     topics, servers = (new_topic("a", partitions=2), new_topic("b")), broker.bootstrap_servers
     given = {"topics": topics, "topic_by": "key", "max_events_per_batch": 10}
