@@ -29,6 +29,7 @@ from totalorder.sequencer.wire.limits import MAX_KAFKA_TOPICS
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.signing import Signatures
 from totalorder.sequencer.wire.stamps import DIGEST_BYTES, Source, StampedBatch, StampRows
+from totalorder.sequencer.wire.stamps_codec import VERSION
 from totalorder.sequencer.working_copy import WorkingCopy
 
 __all__ = ["Effects", "EngineConfig", "State", "fold", "initial_state", "step"]
@@ -71,7 +72,7 @@ def step(
     *,
     signatures: Signatures | None = None,
     claimed_at: int | None = None,
-    stamps_version: int = 5,
+    stamps_version: int = VERSION,
 ) -> tuple[State, Effects]:
     """Runs one batch and returns the new state and the effects. See `fold` for the other arguments and the errors.
 

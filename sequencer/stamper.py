@@ -14,6 +14,7 @@ from totalorder.sequencer.kernel import Groups, Recency, Stamped, gather, stamp_
 from totalorder.sequencer.tally import Events
 from totalorder.sequencer.wire.arrays import Ints, numbered, present, sorted_order
 from totalorder.sequencer.wire.stamps import KafkaTopic, Source, StampedBatch, StampRows
+from totalorder.sequencer.wire.stamps_codec import VERSION
 
 _NONE = np.zeros(0, dtype=np.int64)
 
@@ -77,7 +78,7 @@ class Assignment:
     runs: Sequence[RunStart]
 
 
-def stamp(events: Events | None, assignment: Assignment, *, version: int = 5) -> tuple[StampedBatch, ...]:
+def stamp(events: Events | None, assignment: Assignment, *, version: int = VERSION) -> tuple[StampedBatch, ...]:
     """Returns the batch for each stamps partition. In `version` 4, its digest hashes its content.
 
     Raises StateError if the events are not those that were counted.

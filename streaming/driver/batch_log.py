@@ -109,9 +109,7 @@ def _one(batch: BatchProgress) -> dict[str, Any]:
         "plan_ms": durations_ms.get("queryPlanning"),
         "add_batch_ms": durations_ms.get("addBatch"),
         "log_ms": durations_ms.get("walCommit", 0) + durations_ms.get("commitOffsets", 0),
-        "events_per_s": round(
-            1000 * (batch.trigger_events or figures["events"]) / max(1, durations_ms.get("triggerExecution", 0))
-        ),
+        "events_per_s": round(1000 * batch.trigger_events / max(1, durations_ms.get("triggerExecution", 0))),
         **_sampling_fields([batch]),
         "looks_share": round(float(batch.looks.get("share", 0)), 3),
     }

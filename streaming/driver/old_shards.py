@@ -21,14 +21,15 @@ from totalorder.jobs.spark.session import apply, query_conf
 from totalorder.jobs.spark.supplied import isolated
 from totalorder.jobs.storage.files import FileStore
 from totalorder.sequencer.old_shards import merge
-from totalorder.sequencer.state import Shard, State, decode_shard, encode_cold, encode_hot, initial_state
+from totalorder.sequencer.state import Shard, State, decode_shard, initial_state
 from totalorder.sequencer.state_validation import check_state
 from totalorder.streaming.checkpoint import directory, runs
 from totalorder.streaming.checkpoint.directory import LOG_ENDS, QUERY, RECORD
 from totalorder.streaming.checkpoint.domain_record import DomainRecord, Operator, RecoveryPoint
 from totalorder.streaming.checkpoint.offset_log import BatchEnd
 from totalorder.streaming.driver.query_runner import query_checkpoint
-from totalorder.streaming.source.rows import InitialState, encode_seed, seed_in
+from totalorder.streaming.source.initial_state import write_initial_state
+from totalorder.streaming.source.rows import seed_in
 
 _DIGEST_BYTES = 16
 _REMEDY = "Restore the checkpoint from a backup, or rebuild it with `totalorder recover`"
@@ -56,10 +57,11 @@ def copy_or_convert(settings: Settings, spark: Callable[[], SparkSession], sourc
         values = state_values(spark(), settings, query, old.committed, record.operator)
         end = directory.planned_end(source, record, old.committed, where)
         state = _merged(_stored_shards(values, where), old.record, where)
-        record = _starting_from(state, BatchEnd(cut=end.cut, order=0, ends=end.ends), record, run)
+        begin = BatchEnd(cut=end.cut, order=0, ends=end.ends)
+        record = replace(record, recovered=write_initial_state(run, state, begin))
     elif record.recovered is not None:
         state = _merged(_initial_shards(source, record.recovered, where), old.record, where)
-        record = _starting_from(state, record.recovered.begin, record, run)
+        record = replace(record, recovered=write_initial_state(run, state, record.recovered.begin))
 
     if old.planned > old.committed:
         _plan_again(source, old.planned, run)
@@ -115,14 +117,6 @@ def _merged(shards: list[Shard], record: DomainRecord, where: str) -> State:
         raise _damaged(where, str(error)) from None
     state.require(record.engine_config())
     return state
-
-
-def _starting_from(state: State, begin: BatchEnd, record: DomainRecord, run: runs.Run) -> DomainRecord:
-    """Writes the initial state without its counts, which the query recomputes. Returns the record that refers to it."""
-    seed = encode_seed(InitialState(hot=encode_hot(state.hot), cold=encode_cold(replace(state.cold, counts={}))))
-    directory.write_seed(run, seed)
-    point = RecoveryPoint(batch=state.hot.batch, begin=begin, seeds=(directory.seed_digest(seed),))
-    return replace(record, recovered=point)
 
 
 def _plan_again(source: FileStore, batch: int, run: runs.Run) -> None:

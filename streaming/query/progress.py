@@ -38,8 +38,8 @@ class BatchProgress:
     figures: dict[str, Any]
     durations_ms: dict[str, int]
     looks: dict[str, Any]
-    cuts: int = 1
-    trigger_events: int = 0
+    cuts: int
+    trigger_events: int
 
 
 class ProgressReader:

@@ -8,12 +8,11 @@ from totalorder.errors import StateError
 from totalorder.jobs.storage.files import FileStore
 from totalorder.sequencer.completion import AGAIN, Completion
 from totalorder.sequencer.recovery import Recovery
-from totalorder.sequencer.state import encode_cold, encode_hot
 from totalorder.sequencer.wire.stamps import KafkaTopic, Source
-from totalorder.streaming.checkpoint.directory import RECORD, seed_digest, write_seed
-from totalorder.streaming.checkpoint.domain_record import DomainRecord, EventTopic, RecoveryPoint, TopicState
+from totalorder.streaming.checkpoint.directory import RECORD
+from totalorder.streaming.checkpoint.domain_record import DomainRecord, EventTopic, TopicState
 from totalorder.streaming.checkpoint.offset_log import BatchEnd
-from totalorder.streaming.source.rows import InitialState, encode_seed
+from totalorder.streaming.source.initial_state import write_initial_state
 
 
 def beginning(settings: Settings, made: Recovery, last: Completion) -> BatchEnd:
@@ -50,18 +49,9 @@ def write(
     """Writes the initial state, and then the domain record that makes the directory a checkpoint."""
     state = made.result
     config = replace(state.cold.config, identity=record.identity, incarnation=record.incarnation)
-    # The counts can be much larger than the rest of the state, so the processor recomputes them when it loads it.
-    cold = encode_cold(replace(state.cold, config=config, counts={}))
-    data = encode_seed(InitialState(hot=encode_hot(state.hot), cold=cold))
-    write_seed(store, data)
-
-    record = replace(
-        record,
-        topics=_event_topics(settings, made, last),
-        orders=(last.cut.topic_order,),
-        recovered=RecoveryPoint(batch=made.batch, begin=begin, seeds=(seed_digest(data),)),
-    )
-    store.write(RECORD, record.encode())
+    recovered = write_initial_state(store, replace(state, cold=replace(state.cold, config=config)), begin)
+    topics = _event_topics(settings, made, last)
+    store.write(RECORD, replace(record, topics=topics, orders=(last.cut.topic_order,), recovered=recovered).encode())
 
 
 def _by_number(topics: tuple[EventTopic, ...], at: Mapping[Source, int], control: Source) -> dict[int, tuple[int, ...]]:

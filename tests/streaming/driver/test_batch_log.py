@@ -43,7 +43,8 @@ def batch(
     }
     durations_ms = {"triggerExecution": trigger_ms, "addBatch": 50}
     looks = {"longest_ms": look_ms, "silent": silent, "share": 0.0312}
-    return BatchProgress(planned=number - 1, figures=figures, durations_ms=durations_ms, looks=looks)
+    trigger = {"cuts": 1, "trigger_events": figures["events"]}
+    return BatchProgress(planned=number - 1, figures=figures, durations_ms=durations_ms, looks=looks, **trigger)
 
 
 def run(*, verbose: bool, **more: int) -> list[dict[str, Any]]:

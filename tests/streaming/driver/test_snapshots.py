@@ -72,7 +72,9 @@ class Driver:
 
     def over(self, number: int, asked_at: int | None = None) -> None:
         figures: dict[str, Any] = {"batch": number + 1, "asked_at": asked_at}
-        self.made.note(BatchProgress(planned=number, figures=figures, durations_ms={}, looks={}))
+        self.made.note(
+            BatchProgress(planned=number, figures=figures, durations_ms={}, looks={}, cuts=1, trigger_events=0)
+        )
 
     def asks(self) -> list[int]:
         """Returns the offsets of the snapshot requests, which are all claims but the first."""
