@@ -74,11 +74,12 @@ def test_oidc_with_only_the_acls_that_check_prints(service, provider, tmp_path, 
             service.run(line)
     with SequencerProcess(**flags) as job:
         delivers(service, job, files["subscriber"], "oidc", topic, rounds=10, pause_s=5)
-    assert sum(user == "sequencer" and "Java" in agent for user, agent, _ in provider.requests) > 2
+    assert sum(user == "sequencer" for user, _, _ in provider.requests) > 2
     assert "s3" + '"cr' not in "".join(job.lines)
     checked = CliRunner().invoke(build_app(), words)
     assert (checked.exit_code, checked.stdout.count("can be read and agrees")) == (0, 1), checked.stdout
     assert recorded(tmp_path, kafka_config=files["lineage"], domain="oidc") == 10
+    assert {user for user, agent, _ in provider.requests if "Java" in agent} == {"lineage"}
 
 
 @pytest.fixture
@@ -92,18 +93,16 @@ def iam(service, provider, tmp_path, unique_name, aws):
     return {"kafka_config": path, "domain": domain, "topics": topic, "checkpoint_dir": tmp_path / "state"}
 
 
-def test_msk_iam_without_the_java_library_names_it(service, iam):
-    with SequencerProcess(**iam) as job, kafka_clients.producer(service.bootstrap_servers) as producer:
-        producer.send(iam["topics"], b"event").get(60)
-        assert job.wait() == 1
-    assert MSK_JAR in job.lines[-1], "".join(job.lines)
-
-
-def test_msk_iam_with_the_java_library(service, iam, tmp_path, monkeypatch):
+def test_msk_iam_needs_the_java_library_only_for_lineage(service, iam, tmp_path, monkeypatch):
     """The first run downloads AWS's library from Maven Central. It does not read AWS_DEFAULT_REGION itself."""
     monkeypatch.delenv("AWS_REGION")
     monkeypatch.setenv("AWS_DEFAULT_REGION", "eu-west-1")
     monkeypatch.setattr("harness.spark_process.START_BOUND_S", 500.0)
-    with SequencerProcess(**iam, spark=MSK_JAR) as job:
+    with SequencerProcess(**iam) as job:
         delivers(service, job, iam["kafka_config"], iam["domain"], iam["topics"], rounds=4, pause_s=3)
-    assert recorded(tmp_path, kafka_config=iam["kafka_config"], domain=iam["domain"], spark=MSK_JAR) == 4
+
+    flags = {"kafka_config": iam["kafka_config"], "domain": iam["domain"]}
+    with Lineage(tables=tmp_path / "tables", **flags) as lineage:
+        assert lineage.wait() == 1
+    assert MSK_JAR in lineage.lines[-1], "".join(lineage.lines)
+    assert recorded(tmp_path, **flags, spark=MSK_JAR) == 4
