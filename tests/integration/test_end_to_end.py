@@ -27,7 +27,7 @@ from totalorder.streaming.checkpoint import runs
 from totalorder.streaming.checkpoint.directory import read_checkpoint
 from totalorder.streaming.runner import Sequencer
 
-pytestmark = [pytest.mark.broker, pytest.mark.spark, pytest.mark.timeout(900), pytest.mark.fast]
+pytestmark = [pytest.mark.broker, pytest.mark.spark, pytest.mark.timeout(900)]
 NewTopic = Callable[..., str]
 Place = tuple[str, int, int]
 Told = tuple[str, str, str, int, int, int, int]
@@ -136,6 +136,7 @@ def receipts_by_id(domain: str, servers: str) -> dict[str, list[Told]]:
     return {id_: [found[at] for at in sorted(found) if at[0] == id_] for id_, _ in found}
 
 
+@pytest.mark.fast
 @pytest.mark.usefixtures("no_snapshots")
 def test_subscribers_agree_through_a_change_and_a_killed_driver(
     broker: LocalBroker, new_topic: NewTopic, unique_name: Callable[[str], str], tmp_path: Path
