@@ -30,7 +30,7 @@ LONG_SECTIONS = ("Stop Kafka and Spark", "8. Add a region", "Clean up")
 """CI omits these sections, which start Kafka and Spark again."""
 VARYING = {
     r"(?m)^[A-Z].* …\n": "",  # a command prints such a notice only if a step takes long
-    r"passed in [\d.]+s": "passed",
+    r"passed in [\d.]+s( \([\d:]+\))?": "passed",  # pytest also prints a minute or more as 0:01:19
     r"[\d,]+ rows, rules 1, code \w+": "rows",  # the ports change the code's checksum, and CI sends fewer requests
     r"release \w+ instead of \w+": "release",
     r"at position \d+": "at position",
