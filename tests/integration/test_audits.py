@@ -160,6 +160,7 @@ def test_a_planted_fault_is_found_and_nothing_else(engine: Engine, world: World,
 
 
 @pytest.mark.spark
+@pytest.mark.long
 def test_both_engines_find_the_same_rows_where_every_audit_is_violated(on_spark: Engine, world: World) -> None:
     for plant in dict(reversed(FAULTS)).values():
         plant(world)

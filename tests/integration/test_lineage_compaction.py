@@ -30,6 +30,7 @@ def test_a_compaction_is_due_when_the_writes_pass_a_multiple() -> None:
 
 
 @pytest.mark.spark
+@pytest.mark.long
 def test_minor_compactions_rewrite_no_row_twice_and_major_ones_merge_their_files(spark, tmp_path: Path) -> None:
     memory, tables = MemoryTables(), LineageTables(spark, str(tmp_path), "d")
     run_once(busy_world(), memory)

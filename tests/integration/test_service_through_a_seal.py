@@ -94,6 +94,7 @@ class Regions(ExitStack):
             return [record.value.decode() for record in records]
 
 
+@pytest.mark.long
 def test_a_seal_undoes_no_result_no_read_and_no_output(tmp_path, caplog):
     with Regions(tmp_path) as regions:
         for start in (regions.start_export, regions.start_service):

@@ -20,6 +20,7 @@ from totalorder.kafka.kafka_python import clients
 from totalorder.kafka.producing.inspector import TopicInspector
 
 
+@pytest.mark.long
 def test_replicas_of_0_11_0_are_upgraded_one_at_a_time(broker, new_topic, unique_name, tmp_path):
     servers, domain = broker.bootstrap_servers, unique_name("old")
     topic, own, out = map(new_topic, ("entries", "own", "out"))

@@ -227,6 +227,7 @@ def command(capsys, *words):
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_the_alarm_ends_when_the_wrong_replica_is_replaced(tmp_path, capsys):
     replicas = {"eu": RIGHT, "us": Replica(wrong=[9, 10]), "us2": Replica(start=15, base=12345)}
     world, tables = replicated(replicas, then=[change("us")]), DeltaTables(tmp_path)

@@ -234,7 +234,7 @@ def schema_versions(domain):
 @pytest.mark.spark
 @pytest.mark.parametrize(
     "name",
-    [name if name in (FIRST, NAMES[-1]) else pytest.param(name, marks=pytest.mark.long) for name in NAMES],
+    [name if name == NAMES[-1] else pytest.param(name, marks=pytest.mark.long) for name in NAMES],
 )
 def test_the_domain_of_each_release_continues(name, spark, tmp_path, caplog):
     with opened(name, tmp_path) as domain:
@@ -268,6 +268,7 @@ def test_the_stored_federation_has_every_optional_field(name, tmp_path):
 
 @pytest.mark.spark
 @pytest.mark.parametrize("name", WITH_REGIONS)
+@pytest.mark.long
 def test_the_regions_of_each_release_continue(name, spark, tmp_path):
     with opened(name, tmp_path / "domain") as domain, contextlib.ExitStack() as jobs:
         root, servers = domain.root, domain.servers
