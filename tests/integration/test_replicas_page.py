@@ -118,7 +118,6 @@ def test_a_replica_is_added_from_a_backup_after_retention(operator):
     assert operator.run(compare).startswith("All 2 replicas are equal.")
 
 
-@pytest.mark.long
 def test_a_replica_is_repaired_from_another(operator):
     _, _, copy, start, end_and_compare = steps_of("Repair a replica")
     operator.deposit({"to": "ann", "amount": 1})
@@ -134,7 +133,6 @@ def test_a_replica_is_repaired_from_another(operator):
     assert operator.run(end_and_compare).startswith("All 2 replicas are equal.")
 
 
-@pytest.mark.long
 def test_a_held_event_is_failed_kept_and_retried(operator):
     def count_kept():
         return sql(operator.urls["us"], "SELECT count(*) FROM totalorder_ledger_kept")
@@ -168,7 +166,6 @@ def deposit_with_a_fee(payment: dict, state) -> int:
     return deposit(payment | {"amount": payment["amount"] - fee}, state)
 
 
-@pytest.mark.long
 def test_all_replicas_change_a_rule_at_the_same_event(operator, databases):
     _, switch = steps_of("Change a rule")
     urls = {"eu": operator.urls["eu"], "us": databases.new("sqlite")}

@@ -178,9 +178,8 @@ def tables(url):
         return {name: sorted(map(tuple, connection.exec_driver_sql(query))) for name, query in queries.items()}
 
 
-@pytest.mark.parametrize("rounds", [1, 5])
+@pytest.mark.parametrize("rounds", [1, pytest.param(5, marks=pytest.mark.long)])
 @pytest.mark.timeout(1_200)
-@pytest.mark.long
 def test_callers_and_replicas_equal_a_replay_through_kills_and_restarts(bank, database, rounds):
     urls = {
         "postgresql": f"postgresql+psycopg://test@/postgres?host={database.folder}",

@@ -137,7 +137,6 @@ def deploy_under_load(banks, program):
     return len(done)
 
 
-@pytest.mark.long
 def test_the_bank_runs_in_two_regions_with_only_other_settings_and_is_deployed_there(federation, tmp_path, monkeypatch):
     monkeypatch.setitem(to.Service.submit.__kwdefaults__, "timeout_s", BOUND_S)  # a busy machine exceeds the default
 

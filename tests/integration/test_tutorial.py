@@ -27,7 +27,7 @@ pytestmark = [pytest.mark.broker, pytest.mark.spark, pytest.mark.timeout(1800)]
 PAGE = (Path(__file__).parents[2] / "docs" / "tutorial.md").read_text(encoding="utf-8")
 BOUND_S = 2 * START_BOUND_S
 LONG_SECTIONS = ("Stop Kafka and Spark", "8. Add a region", "Clean up")
-"""The short form omits these sections, which start Kafka and Spark again."""
+"""CI omits these sections, which start Kafka and Spark again."""
 VARYING = {
     r"(?m)^[A-Z].* …\n": "",  # a command prints such a notice only if a step takes long
     r"passed in [\d.]+s( \([\d:]+\))?": "passed",  # pytest also prints a minute or more as 0:01:19
@@ -181,11 +181,10 @@ def free_ports() -> dict[str, int]:
     ("source", "omitted"),
     [
         pytest.param("wheel", LONG_SECTIONS, id="short"),
-        pytest.param("wheel", (), id="wheel"),
-        pytest.param("clone", (), id="clone"),
+        pytest.param("wheel", (), id="wheel", marks=pytest.mark.long),
+        pytest.param("clone", (), id="clone", marks=pytest.mark.long),
     ],
 )
-@pytest.mark.long
 def test_the_tutorial_runs_as_printed(
     source: str, omitted: tuple[str, ...], tmp_path: Path, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
