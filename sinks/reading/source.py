@@ -31,6 +31,8 @@ from totalorder.sinks.settings import LineageSettings
 Offsets = dict[str, dict[int, int]]
 """Maps topic to partition to offset."""
 _IN_TOPIC = ("partition", "offset")
+_SHORT_FETCH = {"kafka.fetch.max.wait.ms": "10"}
+"""A task's last request queues behind a fetch at the end of the log, which by default waits for half a second."""
 _HEADINGS = "topic string, partition int, offset long, bytes long, heading binary"
 
 
@@ -132,7 +134,7 @@ def _as_records(frame: DataFrame) -> DataFrame:
 
 
 def _client(settings: LineageSettings) -> dict[str, str]:
-    options = java_timeouts(settings.broker_timeout_s) | spark_options(settings.of_sequencer().kafka)
+    options = java_timeouts(settings.broker_timeout_s) | _SHORT_FETCH | spark_options(settings.of_sequencer().kafka)
     return options | {
         "kafka.bootstrap.servers": settings.bootstrap_servers,
         "kafka.isolation.level": "read_committed",
