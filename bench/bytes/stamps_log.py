@@ -6,7 +6,6 @@ from contextlib import ExitStack, closing
 from totalorder.bench.bytes.log import MeasuredLog
 from totalorder.sequencer.wire.stamps_codec import WireRecord
 from totalorder.streaming.query.output import OutputWriter, Record
-from totalorder.streaming.source.settings import SourceSettings
 
 
 class StampsLog(MeasuredLog):
@@ -17,7 +16,7 @@ class StampsLog(MeasuredLog):
 
     def _open(self, stack: ExitStack) -> None:
         super()._open(stack)
-        self._output = stack.enter_context(closing(OutputWriter(SourceSettings.of(self._settings, ""))))
+        self._output = stack.enter_context(closing(OutputWriter(self._settings)))
 
     def write(self, batch: Iterable[tuple[int, WireRecord]]) -> None:
         """Sends one batch of (stamps partition, record) pairs and waits for the broker's acknowledgements."""

@@ -7,8 +7,6 @@ from typing import NamedTuple
 
 import pyarrow as pa
 import pyarrow.compute as pc
-from py4j.protocol import Py4JError
-from pyspark.errors import PySparkException
 from pyspark.sql import (
     DataFrame,
     SparkSession,
@@ -16,6 +14,7 @@ from pyspark.sql import (
 )
 
 from totalorder.jobs.spark.cores import count_tasks
+from totalorder.jobs.spark.worker_errors import SESSION_ERRORS
 from totalorder.sinks.reading.damage import AcceptedDamage
 from totalorder.sinks.reading.events import TaskClient
 from totalorder.sinks.reading.headings import Heading
@@ -46,7 +45,7 @@ _STORED = {
 
 def start_workers(spark: SparkSession) -> None:
     """Starts the executors' Python workers, which takes seconds. The first real task reports any failure."""
-    with suppress(PySparkException, Py4JError, AttributeError, OSError):  # Spark may have stopped.
+    with suppress(*SESSION_ERRORS):
         spark.range(1, numPartitions=1).mapInArrow(lambda batches: batches, "id long").toArrow()
 
 

@@ -5,27 +5,24 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 
-from py4j.protocol import Py4JError
-from pyspark.errors import PySparkException
 from pyspark.sql import SparkSession
 
 from totalorder.jobs.spark.cores import count_tasks, may_grow
+from totalorder.jobs.spark.worker_errors import SESSION_ERRORS
 from totalorder.streaming.checkpoint.mailbox import READ, TALLIES, SourceMailbox
 from totalorder.streaming.driver.executor_requests import ExecutorRequests
 
 _COUNT_EVERY_S = 2.0
-_SPARK_ERRORS = (Py4JError, PySparkException, AttributeError)
-"""The last is from a stopped session."""
 
 
 def serve(spark: SparkSession, mailbox: SourceMailbox, read: Callable[[Sequence[bytes]], list[bytes]]) -> None:
-    """Reports the number of tasks to the source, and runs its reads until its mailbox is removed or Spark stops."""
+    """Reports the number of tasks to the source, and runs its reads until its mailbox is removed."""
     counted_s, requests = -math.inf, None
     with suppress(OSError):
         while mailbox.folder.exists():
             if time.monotonic() >= counted_s + _COUNT_EVERY_S:
                 counted_s = time.monotonic()
-                with suppress(*_SPARK_ERRORS):
+                with suppress(*SESSION_ERRORS):
                     context = spark.sparkContext
                     mailbox.give_tasks(count_tasks(context))
                     if may_grow(context):
@@ -35,5 +32,5 @@ def serve(spark: SparkSession, mailbox: SourceMailbox, read: Callable[[Sequence[
                 cut, plans = request
                 mailbox.put(TALLIES, (cut, read(plans)))
                 if requests is not None:
-                    with suppress(*_SPARK_ERRORS):
+                    with suppress(*SESSION_ERRORS):
                         requests.note_trigger(len(plans), time.monotonic())

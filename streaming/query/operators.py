@@ -47,7 +47,8 @@ def _run_trigger(plan: OperatorPlan, frames: Iterable[pd.DataFrame], parts: Stat
     """Runs the step, writes the records of a lone cut, and returns the trigger's row of `OUTPUT`."""
     with for_the_driver():
         output = OperatorStep(plan).run(frames, parts)
-        write_records(plan.source, output.records)
+        if output.records:
+            write_records(plan.source, output.records)
     jobs = encode_jobs(output.jobs) if output.jobs else None
     return pd.DataFrame({FIGURES: [json.dumps(output.figures)], JOBS: [jobs]})
 

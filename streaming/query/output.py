@@ -3,6 +3,7 @@
 from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
+from totalorder.kafka.config import ConnectionSettings
 from totalorder.kafka.fetching.leaders import Leaders
 from totalorder.kafka.fetching.limits import FetchLimits
 from totalorder.kafka.log.writer import CLIENT_ID, Headers, LogWriter, compression_of
@@ -47,15 +48,15 @@ def response_records(domain: str, answers: Iterable[Answer]) -> list[Record]:
 class OutputWriter:
     """Writes to several partitions at once. In each, no record is written unless all before it are."""
 
-    def __init__(self, source: SourceSettings) -> None:
-        self._source, self._compression = source, compression_of(source.kafka, COMPRESSION)
-        limits = FetchLimits.of(source.kafka, wait_ms=0, client_id=CLIENT_ID)
-        self._leaders = Leaders(source.bootstrap_servers, source.kafka, limits)
+    def __init__(self, settings: ConnectionSettings) -> None:
+        self._settings, self._compression = settings, compression_of(settings.kafka, COMPRESSION)
+        limits = FetchLimits.of(settings.kafka, wait_ms=0, client_id=CLIENT_ID)
+        self._leaders = Leaders(settings.bootstrap_servers, settings.kafka, limits)
         self._logs: dict[tuple[str, int], LogWriter] = {}
 
     def write(self, records: Iterable[Record]) -> None:
         """Returns once Kafka has all records. It raises like `LogWriter`, and must then be closed."""
-        timeout_s = self._source.broker_timeout_s
+        timeout_s = self._settings.broker_timeout_s
         for record in records:
             log = self._log_of(record.topic, record.partition)
             log.send(record.value, record.headers, record.key)
@@ -72,7 +73,7 @@ class OutputWriter:
 
     def _log_of(self, topic: str, partition: int) -> LogWriter:
         if (topic, partition) not in self._logs:
-            where = self._source.bootstrap_servers, self._source.kafka, topic, partition
+            where = self._settings.bootstrap_servers, self._settings.kafka, topic, partition
             self._logs[topic, partition] = LogWriter(*where, compression=self._compression, leaders=self._leaders)
         return self._logs[topic, partition]
 

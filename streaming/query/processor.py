@@ -158,7 +158,8 @@ class OperatorStep:
                 after, effects, assignment = fold(
                     state, counted, time_ms, plan.starts, signatures=plan.signatures, claimed_at=plan.claim
                 )
-            job = StampingJob(assignment=assignment, events=events, responses=self._responses(effects))
+            responses = response_records(plan.config.domain, effects.answers)
+            job = StampingJob(assignment=assignment, events=events, responses=responses)
             folded.append(_Folded(state, after, effects, assignment.frontier if assignment else None, job))
             state = after
         return folded
@@ -189,15 +190,11 @@ class OperatorStep:
         if jobs := [one.job for one in folded if one.job is not None]:
             jobs[-1] = replace(jobs[-1], snapshot=snapshot)
             return TriggerOutput(figures, jobs=jobs)
-        records = [
-            record
-            for one in folded
-            for record in (*self._responses(one.effects), *stamps_records(one.effects.stamps), *snapshot)
-        ]
+        records: list[Record] = []
+        for one in folded:
+            records += response_records(self._topics.domain, one.effects.answers)
+            records += (*stamps_records(one.effects.stamps), *snapshot)
         return TriggerOutput(figures, records)
-
-    def _responses(self, effects: Effects) -> list[Record]:
-        return response_records(self._plan.config.domain, effects.answers)
 
     def _initial_state(self, seeds: Sequence[InitialState], parts: StateParts) -> State:
         """Saves and returns the initial state of a recovered checkpoint."""

@@ -6,13 +6,11 @@ from contextlib import suppress
 from functools import partial
 from operator import itemgetter
 
-from py4j.protocol import Py4JError
 from pyspark import RDD, Broadcast, StorageLevel
-from pyspark.errors import PySparkException
 from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql.streaming.readwriter import DataStreamWriter
 
-from totalorder.jobs.spark.worker_errors import explained
+from totalorder.jobs.spark.worker_errors import SESSION_ERRORS, explained
 from totalorder.sequencer.wire.signing import Signatures
 from totalorder.streaming.query.columns import JOBS
 from totalorder.streaming.query.for_each_batch import for_each_batch, run
@@ -90,7 +88,7 @@ class TriggerSink:
 
     def close(self) -> None:
         """Cancels the reading tasks of a query that has ended."""
-        with suppress(Py4JError, PySparkException, AttributeError, OSError):  # Spark may have stopped.
+        with suppress(*SESSION_ERRORS):
             self._spark.sparkContext.cancelJobGroup(self._job_group)
             self._release()
 

@@ -77,7 +77,7 @@ def _skipped_offsets(chunks: Sequence[Chunk], signatures: Signatures | None) -> 
 def write(settings: Settings, last: Completion) -> None:
     """Writes the missing records. Each log keeps its order, so a recovery that is killed here can run again."""
     topic = settings.own_topics.stamps
-    with closing(OutputWriter(SourceSettings.of(settings, ""))) as output:
+    with closing(OutputWriter(settings)) as output:
         output.write(response_records(settings.domain, last.answers))
         for partition, records in last.stamps.items():
             output.write(Record(topic, partition, record.value, record.headers) for record in records)

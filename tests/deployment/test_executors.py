@@ -134,12 +134,32 @@ def test_a_backlog_is_stamped_on_all_executors_although_one_is_killed(domain, fo
     check_order(domain, folder)
 
 
+def dynamic_allocation(**settings):
+    settings |= {"enabled": "true", "shuffleTracking.enabled": "true"}
+    return [f"--spark=spark.dynamicAllocation.{name}={value}" for name, value in settings.items()]
+
+
+@pytest.mark.long
+@pytest.mark.timeout(1800)
+def test_the_executors_of_a_backlog_are_released_after_it(domain, folder):
+    options = dynamic_allocation(minExecutors=1, executorIdleTimeout="15s")
+    with Driver(domain, folder, "local-cluster[2,2,1024]", *options) as job:
+        domain.pass_events(job)
+        while job.count("ExecutorAdded") < 2 or max(line.get("cuts", 1) for line in batches(job)) <= 4:
+            assert domain.sent < 20 * BACKLOG, "dynamic allocation adds an executor, and it gets cuts"
+            domain.publish(BACKLOG)
+            until_stamped(domain, job)
+
+        job.until("an executor is released", lambda: job.count("ExecutorRemoved"))
+        domain.publish(BACKLOG)
+        until_stamped(domain, job)
+    check_order(domain, folder)
+
+
 @pytest.mark.long
 @pytest.mark.timeout(3600)
 def test_one_order_through_added_and_killed_executors_and_drivers(domain, folder, broker):
-    dynamic = {"enabled": "true", "shuffleTracking.enabled": "true", "initialExecutors": 2, "minExecutors": 2}
-    dynamic |= {"executorIdleTimeout": "1h"}
-    options = [f"--spark=spark.dynamicAllocation.{name}={value}" for name, value in dynamic.items()]
+    options = dynamic_allocation(initialExecutors=2, minExecutors=2, executorIdleTimeout="1h")
     options += ["--spark=spark.deploy.maxExecutorRetries=-1"]
     cluster = (domain, folder, "local-cluster[4,1,1024]", *options)
 

@@ -2,12 +2,15 @@
 
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 from deployment.jobs import QUICK, TOTALORDER, Domain, Job, output_of
 from deployment.servers import BOUND_S, S3, bucket_at, forbidding, s3
+
+from totalorder import Subscriber
 
 pytestmark = [pytest.mark.spark, pytest.mark.long, pytest.mark.timeout(2400), pytest.mark.may_skip("needs SeaweedFS")]
 
@@ -59,6 +62,33 @@ end_session(spark)
 def test_a_file_is_never_missing_while_it_is_replaced_but_commits_need_the_lock(bucket: S3) -> None:
     said = output_of(sys.executable, "-c", _REPLACING, f"{bucket.root}/replaced", *bucket.flags)
     assert said.splitlines()[-2:] == ["missing 0 times; True text 29 None []", "the commit that remains: second"]
+
+
+@pytest.mark.broker
+def test_only_the_last_driver_goes_on_whether_its_predecessor_runs_or_is_frozen(bucket: S3, domain: Domain) -> None:
+    state = ("--topics", ",".join(domain.topics), "--checkpoint-dir", f"{bucket.root}/fenced")
+    command = (TOTALORDER, "sequence", *domain.flags, *bucket.flags, *QUICK, *state)
+
+    def traffic(subscriber: Subscriber, job: Job, until: Callable[[], object]) -> None:
+        job.until("the drivers have changed", lambda: domain.publish(4) or until())
+        domain.publish(20)
+        domain.receive(subscriber, job)
+
+    with ExitStack() as stack:
+        domain.pass_events(first := stack.enter_context(Job(*command)))
+        subscriber = stack.enter_context(domain.subscriber())
+        second = stack.enter_context(Job(*command))
+        traffic(subscriber, second, lambda: not first.running)
+
+        domain.publish(100)
+        with second.frozen():
+            third = stack.enter_context(Job(*command))
+            traffic(subscriber, third, lambda: third.logged("sequencer ready"))
+        traffic(subscriber, third, lambda: not second.running)
+
+    for replaced in (first, second):
+        assert "Another driver has taken over the checkpoint" in "".join(replaced.lines)
+    domain.check_stamps()
 
 
 @pytest.mark.broker

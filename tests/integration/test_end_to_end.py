@@ -3,12 +3,11 @@
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from itertools import combinations
 from pathlib import Path
 from typing import Self
 
-import psutil
 import pytest
 from harness.live_service import LiveService
 from harness.spark_job import by_engine, read_log
@@ -216,21 +215,6 @@ class SnapshottingProcess(SequencerProcess):
 
 
 @contextmanager
-def frozen(process: SequencerProcess) -> Iterator[None]:
-    """Suspends a job with its JVM and its workers."""
-    family = [psutil.Process(process.pid), *psutil.Process(process.pid).children(recursive=True)]
-    try:
-        for member in family:
-            with suppress(psutil.NoSuchProcess):
-                member.suspend()
-        yield
-    finally:
-        for member in family:
-            with suppress(psutil.NoSuchProcess):
-                member.resume()
-
-
-@contextmanager
 def traffic(publisher: Publisher, topics: list[str]) -> Iterator[None]:
     stop = threading.Event()
 
@@ -273,7 +257,7 @@ def test_a_frozen_driver_that_wakes_after_its_replacement_ends_and_damages_nothi
                 assert first.running, "a driver with wrong settings fences nobody"
                 first.until("a snapshot of its state", lambda: any(tmp_path.glob("runs/*/query/state/0/0/*.zip")))
 
-                with frozen(first):
+                with first.frozen():
                     second = running.enter_context(Sequencer(settings, spark=spark))
                     until_stamping(second)
                 assert first.wait() == 1

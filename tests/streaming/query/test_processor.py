@@ -104,7 +104,7 @@ def run(made: StepProcessor, frames: list[pd.DataFrame]) -> pd.DataFrame:
     """Returns the records that the trigger writes, each with its statistics."""
     with mock.patch.object(operators, "write_records") as write:
         (row,) = made.handleInputRows((np.int32(0),), iter(frames), None)
-    _, records = write.call_args.args
+    records = [record for call in write.call_args_list for record in call.args[1]]
     return pd.DataFrame(records, columns=Record._fields).assign(figures=row["figures"].item())
 
 

@@ -6,7 +6,8 @@ import signal
 import subprocess
 import sys
 import threading
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, ClassVar, Self
 
@@ -86,6 +87,20 @@ class SequencerProcess:
         except psutil.NoSuchProcess:
             return []
         return [child.pid for child in children if is_alive(child.pid)]
+
+    @contextmanager
+    def frozen(self) -> Iterator[None]:
+        """Suspend the job with its JVM and its workers."""
+        family = [psutil.Process(self.pid), *psutil.Process(self.pid).children(recursive=True)]
+        try:
+            for member in family:
+                with suppress(psutil.NoSuchProcess):
+                    member.suspend()
+            yield
+        finally:
+            for member in family:
+                with suppress(psutil.NoSuchProcess):
+                    member.resume()
 
     def terminate(self, number: signal.Signals = signal.SIGTERM) -> int:
         """Signal the process group, as a shell or supervisor does, and return the exit code."""

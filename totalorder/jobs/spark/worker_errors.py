@@ -21,6 +21,8 @@ from totalorder.kafka.auth.java import java_failure
 
 STOPPED = "The current batch is not committed and will run again after a restart"
 """Describes the state of a job that stopped because of a bug in totalorder."""
+SESSION_ERRORS = (PySparkException, Py4JError, AttributeError, OSError)
+"""What a call to Spark can raise. The last two come from a stopped session and from a JVM that has exited."""
 _MARK = "totalorder-error "
 _LINE = re.compile(re.escape(_MARK) + r"(\{.*\})")
 _EVENTS_LOST = re.compile(r"KAFKA_DATA_LOSS|[Ss]ome data may have been|failOnDataLoss|OffsetOutOfRangeException")

@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing
 from typing import Self
 
-from kafka.errors import KafkaError, for_code
+from kafka.errors import BrokerResponseError, KafkaError, for_code
 
 from totalorder.errors import BrokerUnavailable, Error, SettingsError
 from totalorder.kafka.auth.history import history_of
@@ -42,6 +42,7 @@ _DUPLICATE_SEQUENCE, _UNKNOWN_PRODUCER_ID = 46, 59
 _NO_TRANSACTION = struct.pack(">hi", -1, -1)
 """The transactional id and the transaction timeout of a producer that has neither."""
 _REMEDY = "Check that the job has WRITE permission on the topic, and that the topic's settings are unchanged"
+_SIZE_REMEDY = "Raise the topic's max.message.bytes, to at most 16 MiB, and start again"
 
 
 class LogWriter:
@@ -271,9 +272,9 @@ class LogWriter:
         self._batch, self._sequence = None, (self._sequence + count) % (1 << 31)
         return 0, ""
 
-    def _rejected(self, rejection: KafkaError) -> Error:
+    def _rejected(self, rejection: BrokerResponseError) -> Error:
         self.rejection, cause = rejection, explained(self._servers, rejection)
-        return self._fail(cause.what, cause.remedy or _REMEDY)
+        return self._fail(cause.what, cause.remedy or (_SIZE_REMEDY if rejection.errno in TOO_LARGE else _REMEDY))
 
     def _fail(self, why: str, remedy: str) -> Error:
         self._failure = Error(f"A record could not be written to {self._topic}: {why}", remedy=remedy)

@@ -104,7 +104,7 @@ def test_an_absent_broker_is_named() -> None:
 def test_refused_record_blocks_later_records(broker: LocalBroker, new_topic: Callable[..., str]) -> None:
     publisher = LogWriter(broker.bootstrap_servers, {}, new_topic("small.cuts", max_message_bytes="1000"))
     publisher.send(np.random.default_rng(1).bytes(10_000))
-    with pytest.raises(Error, match=r"could not be written to small\.cuts"):
+    with pytest.raises(Error, match=r"could not be written to small\.cuts.*Raise the topic's max\.message\.bytes"):
         publisher.await_acknowledged(30)
     with pytest.raises(Error, match=r"could not be written to small\.cuts"):
         send(publisher, CutEncoder().encode(cut(1)))
