@@ -100,6 +100,8 @@ class TriggerSink:
         placed = cuts.mapPartitionsWithIndex(partial(_placed_records, self._jobs))
         ordered = placed.repartitionAndSortWithinPartitions(writers, itemgetter(1))  # by Kafka partition
         ordered.values().foreachPartition(self._write_partitions)
+        # Dynamic allocation keeps an executor that has shuffle files, which an idle driver would not collect.
+        ordered.cleanShuffleDependencies()
 
     def _release(self) -> None:
         cuts, jobs, self._cuts, self._jobs = self._cuts, self._jobs, None, None
