@@ -81,17 +81,19 @@ def _run_audits(spark: SparkSession, root: str) -> int:
 
 def shares_of(log: Iterable[Mapping[str, Any]], events: int) -> dict[str, float]:
     """Returns the largest task's share of the rows for each job group of an event log."""
-    groups: dict[int, str] = {}
-    stages: dict[int, list[int]] = defaultdict(list)
+    outputs: dict[int, tuple[str, int]] = {}
+    stages: dict[tuple[str, int], list[int]] = defaultdict(list)
     for entry in log:
         if entry["Event"] == "SparkListenerStageSubmitted":
-            groups[entry["Stage Info"]["Stage ID"]] = entry["Properties"][_GROUP]
+            # A query with a limit runs its last stage in several parts, which compute the same RDD.
+            rdd = max(one["RDD ID"] for one in entry["Stage Info"]["RDD Info"])
+            outputs[entry["Stage Info"]["Stage ID"]] = entry["Properties"][_GROUP], rdd
         elif entry["Event"] == "SparkListenerTaskEnd":
-            stages[entry["Stage ID"]].append(_rows(entry["Task Info"]["Accumulables"]))
+            stages[outputs[entry["Stage ID"]]].append(_rows(entry["Task Info"]["Accumulables"]))
 
-    shares = dict.fromkeys(groups.values(), 0.0)
-    for stage, rows in stages.items():
-        shares[groups[stage]] = max(shares[groups[stage]], max(rows) / max(sum(rows), events))
+    shares: dict[str, float] = {}
+    for (group, _), rows in stages.items():
+        shares[group] = max(shares.get(group, 0.0), max(rows) / max(sum(rows), events))
     return shares
 
 

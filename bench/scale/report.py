@@ -58,7 +58,7 @@ def figures(data: Data) -> Iterator[Figure]:
         label = f"Lineage's rate on {copy['events']:,} events : a plain copy's"
         yield Figure(label=label, value=copy["ratio"], must=0.75, goal=1.5)
     if audit := data.get("audit"):
-        label = f"The largest audit task's share of the rows, k = {audit['k']}"
+        label = f"The largest audit task's share of the rows, {audit['events']:,} events, k = {audit['k']}"
         yield Figure(label=label, value=audit["share"], must=1 / 8, goal=1 / 32, at_most=True)
     for part, (name, must, goal) in _AGAINST.items():
         if found := data.get(part):

@@ -66,7 +66,7 @@ unfinished AS (
     AND deliveries.subscriber IN (SELECT subscriber FROM held UNION SELECT subscriber FROM federated)
 ),
 pending AS (
-  SELECT subscriber, events.g, stamped_time
+  SELECT /*+ BROADCAST(spans) */ subscriber, events.g, stamped_time
   FROM spans JOIN events ON events.topic = spans.topic AND events.g > after_g AND events.g <= until_g
   UNION ALL
   SELECT subscriber, events.g, stamped_time FROM unfinished JOIN events ON events.g = unfinished.g

@@ -88,7 +88,7 @@ reached AS (
   )
 ),
 placed AS (
-  SELECT joined.*, coalesce(last_g, 0) AS last_received_g,
+  SELECT /*+ BROADCAST(reached) */ joined.*, coalesce(last_g, 0) AS last_received_g,
     has_unsubscribed OR joined.stretch < coalesce(last_received_stretch, 0) AS has_moved_on
   FROM joined
   JOIN reached ON reached.subscriber = joined.subscriber AND reached.stretch = joined.stretch

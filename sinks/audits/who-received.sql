@@ -4,12 +4,15 @@
 --   left out. If a receipt was lost, that is unknown: the row has the tag "passed; outcome unknown", and neither a time
 --   nor neighbours.
 -- judges: never
-WITH reported AS (
-  SELECT *, min(CASE WHEN outcome = 'skipped' AND coalesce(tag, '') <> 'compacted' THEN generation END)
-    OVER (PARTITION BY subscriber, g) AS reset_generation
-  FROM deliveries
-  WHERE subscriber IN (SELECT subscriber FROM deliveries WHERE topic = :topic AND n = :n)
-    AND coalesce(outcome, '') NOT IN ('filtered', 'unstarted')
+WITH receivers AS (
+  SELECT subscriber FROM deliveries WHERE topic = :topic AND n = :n
+),
+reported AS (
+  SELECT /*+ BROADCAST(receivers) */ *,
+    min(CASE WHEN outcome = 'skipped' AND coalesce(tag, '') <> 'compacted' THEN generation END)
+      OVER (PARTITION BY subscriber, g) AS reset_generation
+  FROM deliveries LEFT SEMI JOIN receivers USING (subscriber)
+  WHERE coalesce(outcome, '') NOT IN ('filtered', 'unstarted')
 ),
 told AS (
   SELECT subscriber, nonce, topic, n, delivery_index, delivered_time, tag, inferred, struct(generation, delivery_index) AS at
@@ -20,7 +23,7 @@ wanted AS (
   SELECT * FROM told WHERE topic = :topic AND n = :n
 ),
 neighbours AS (
-  SELECT wanted.subscriber, wanted.nonce, wanted.at,
+  SELECT /*+ BROADCAST(wanted) */ wanted.subscriber, wanted.nonce, wanted.at,
     max_by(concat(told.topic, '#', told.n), told.at) FILTER (WHERE told.at < wanted.at) AS before,
     min_by(concat(told.topic, '#', told.n), told.at) FILTER (WHERE told.at > wanted.at) AS after
   FROM told JOIN wanted ON wanted.subscriber = told.subscriber

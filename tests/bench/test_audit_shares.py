@@ -6,10 +6,10 @@ READ, SHUFFLED = "internal.metrics.input.recordsRead", "internal.metrics.shuffle
 RETURNED = "number of output rows"
 
 
-def stage(number, audit, *tasks):
+def stage(number, audit, *tasks, rdd=None):
     yield {
         "Event": "SparkListenerStageSubmitted",
-        "Stage Info": {"Stage ID": number},
+        "Stage Info": {"Stage ID": number, "RDD Info": [{"RDD ID": rdd or number}]},
         "Properties": {"spark.jobGroup.id": audit},
     }
     for task in tasks:
@@ -24,5 +24,7 @@ def test_an_audit_has_the_share_of_its_least_even_stage():
         *stage(2, "cached", {READ: 1, RETURNED: 90}, {READ: 1, RETURNED: 10}),
         *stage(3, "cached", {SHUFFLED: 50}, {SHUFFLED: 50}),
         *stage(4, "small", {READ: 3}),
+        *stage(5, "limited", {SHUFFLED: 50}),
+        *stage(6, "limited", *[{SHUFFLED: 50}] * 4, rdd=5),
     ]
-    assert shares_of(log, events=100) == {"even": 0.25, "cached": 0.9, "small": 0.03}
+    assert shares_of(log, events=100) == {"even": 0.25, "cached": 0.9, "small": 0.03, "limited": 0.2}

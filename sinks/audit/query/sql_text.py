@@ -90,10 +90,10 @@ def single_statement(sql: str, where: str) -> str:
 
 
 def without_comments(sql: str) -> str:
-    """Returns the SQL without its comments, and without the lines that held only a comment."""
+    """Returns the SQL without its comments, and without the lines that held only a comment. Hints stay."""
     parts, end = [], 0
     for token in tokens_of(sql, comments=True):
-        if token.kind == "comment":
+        if token.kind == "comment" and not token.text.startswith("/*+"):
             parts.append(sql[end : token.start].rstrip() + ("" if token.text.startswith("--") else " "))
             end = token.end
     return "".join([*parts, sql[end:]]).strip()

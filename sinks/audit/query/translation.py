@@ -11,6 +11,8 @@ from sqlglot import exp
 def translated(sql: str) -> str:
     """Returns a query in DuckDB's dialect, with the names from `parameter_name`. Raises SqlglotError."""
     tree = sqlglot.parse_one(sql, read="spark")
+    for hint in list(tree.find_all(exp.Hint)):  # They only choose Spark's plan.
+        hint.pop()
     for rewrite in (_entries_exploded, _fields_named, _counted_from_one, _percentiles_exact, _parameters_renamed):
         tree = tree.transform(rewrite, copy=False)
     # Quote all names, because `at` and `offset` are keywords in DuckDB.
