@@ -36,7 +36,7 @@ _COLUMNS = {
 
 def run(request: Request) -> Outcome:
     """Measures both backlogs. Raises Error unless the tables then have each event and its delivery."""
-    large = request.size.pick(smoke=2_000, quick=1_000_000, full=2_000_000)
+    large = request.size.pick(smoke=2_000, quick=2_000_000, full=2_000_000)
     sizes = (large // 10, large)
     backlogs: list[dict[str, Any]] = []
     progress("Starting a broker and the job")

@@ -51,6 +51,8 @@ _NOISE = re.compile(
     r"|Streaming TransformWithStateInPandas Python worker"
     r"|^Deleted \d+ files and directories in a total of"  # Delta's VACUUM
     r"|SparkConf: Note that spark\.local\.dir will be overridden"  # The job sets it only with a local master.
+    r"|SQLConf: The SQL config 'spark\.sql\.parser\.escapedStringLiterals' has been"  # The jobs pin its default.
+    r"|DAGScheduler: Failed to cancel job group"  # A query that stops between two stages has no job to cancel.
     # Stopping a query interrupts the threads that serve its state to Python.
     r'|^Exception in thread "state[^"]*" java\.(nio\.channels\.\w*Closed?\w*|lang\.Interrupted)Exception'
     r"|^\s+at \S+\(|^\s*\.\.\. \d+ more$"

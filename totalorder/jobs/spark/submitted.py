@@ -6,12 +6,13 @@ import os
 import shutil
 import tempfile
 import threading
+import time
 from collections.abc import Callable, Iterable
 from functools import cache
 from pathlib import Path
 from typing import Any
 
-from py4j.protocol import Py4JError
+from py4j.protocol import Py4JError, Py4JJavaError
 from pyspark import SparkConf, SparkContext
 from pyspark.java_gateway import launch_gateway
 
@@ -23,6 +24,7 @@ _DELTA = "io/delta/tables/DeltaTable.class", ("delta-", "unitycatalog-")
 _LOG4J_OF_SPARK = "org/apache/spark/log4j2-defaults.properties"
 _SET_SPARKS_OWN = "org$apache$spark$internal$Logging$$defaultSparkLog4jConfig_$eq"
 _DRAIN_S = 5.0
+_REBIND_S, _REBIND_PAUSE_S = 30.0, 0.1
 
 
 @cache
@@ -76,7 +78,18 @@ def rebind_ui(context: SparkContext, address: str) -> None:
         connector.setPort(connector.getLocalPort())
         connector.setHost(address)
         connector.stop()
-        connector.start()
+        _listen(connector)
+
+
+def _listen(connector: Any) -> None:
+    """Starts a stopped connector. Its port stays in use until the thread that was accepting connections has woken."""
+    deadline = time.monotonic() + _REBIND_S
+    while time.monotonic() < deadline:
+        with contextlib.suppress(Py4JJavaError):
+            connector.start()
+            return
+        time.sleep(_REBIND_PAUSE_S)
+    connector.start()
 
 
 def capture_stderr(relay: Callable[[Iterable[str]], None]) -> None:
