@@ -8,7 +8,7 @@ from totalorder.jobs.spark.submitted import rebind_ui
 
 
 def test_the_ui_moves_although_its_port_is_released_late():
-    in_use = Py4JJavaError("Failed to bind", Mock())
+    in_use = Py4JJavaError("Failed to bind", Mock(_target_id="o1"))
     connector, ui, context = Mock(), Mock(), Mock()
     connector.start.side_effect = [in_use, in_use, None]
     ui.isEmpty.return_value = False
