@@ -540,6 +540,11 @@ def _outcomes(receipts: Sequence[Receipts]) -> dict[str, pa.Array]:
     }
 
 
+def has_replica_columns(receipts: Receipts) -> bool:
+    """Returns whether a record's rows have any of the columns by which replicas are compared."""
+    return any(getattr(receipts, name) for name in LABELS) or len(receipts.digest) > 0
+
+
 def _replica_columns(receipts: Sequence[Receipts]) -> dict[str, pa.Array]:
     """Returns the columns by which replicas are compared, as far as any receipt has them."""
     columns, sizes = {}, [len(one) for one in receipts]

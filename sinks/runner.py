@@ -27,7 +27,7 @@ from totalorder.jobs.spark.input_rows import add_input_rows
 from totalorder.jobs.spark.process_io import configure_logging, end_process, listen
 from totalorder.jobs.spark.session import StartStopped, is_hosted, prepare, quietly
 from totalorder.jobs.spark.stall_detector import StallDetector
-from totalorder.jobs.spark.supplied import isolated
+from totalorder.jobs.spark.supplied import apply, isolated
 from totalorder.jobs.spark.watchdog import Status, Watchdog, ask
 from totalorder.jobs.spark.worker_errors import (
     error_from,
@@ -517,7 +517,7 @@ def _session(
 ) -> SparkSession:
     if beside is None:
         structlog.get_logger().info("starting spark", master="set by the platform" if is_hosted() else settings.master)
-    return start_delta_session(
+    spark = start_delta_session(
         f"totalorder lineage {settings.domain}",
         pinned.with_pins(SPARK | dict(conf) | settings.spark, pinned.DIALECT),
         root=settings.root,
@@ -527,6 +527,8 @@ def _session(
         inherited_fd=inherited_fd,
         stopping=stopping,
     )
+    apply(spark, {name: settings.spark.get(name, value) for name, value in tables.ENCODINGS.items()})
+    return spark
 
 
 def _lock(directory: Path) -> CheckpointLock:

@@ -69,7 +69,8 @@ class Table:
     def properties(self) -> dict[str, str]:
         """The Delta properties that follow from the definition."""
         # Collect statistics only for file skipping. For all columns, they would cost more than the write itself.
-        statistics = ",".join(dict.fromkeys((*self.layout, *self.key, *self.marks)))
+        named = dict.fromkeys((*self.layout, *self.key, *self.marks))
+        statistics = ",".join(name for name in named if name != "nonce")  # It is random, and texts cost the most.
         return {"delta.dataSkippingStatsColumns": statistics, VERSION_PROPERTY: str(VERSION)}
 
     @property
@@ -103,6 +104,8 @@ _INCARNATION = (
 )
 _BATCH = "Number of the sequencer's batch, counted from 1 at the start of the domain."
 _TOPIC_ID = "Kafka's id for that topic. A recreated topic has a new id."
+CONTENT_COLUMNS = ("payload", "key", "headers")
+"""The columns of `events` that the job fills only on request."""
 REPLICA_COLUMNS = ("replica_of", "code_version", "digest", "digest_sum")
 """The columns of `deliveries` that releases up to 0.10.0 drop from a receipt."""
 _BATCH_TIME = "The batch time, from the sequencer's clock."
@@ -115,7 +118,7 @@ TABLES: Mapping[str, Table] = MappingProxyType(
             layout=("topic", "g"),
             arrival=("event_time", "stamped_time", "read_crc32", "payload", "stamps_offset", "key", "headers"),
             added=("key", "headers"),
-            marks=("batch", "kafka_topic", "topic_id", "partition", "offset"),
+            marks=("batch", "kafka_topic", "partition", "offset"),
             columns=_columns(
                 ("topic", "STRING", "The event's pub/sub topic."),
                 ("kafka_topic", "STRING", "The Kafka topic that holds the event."),

@@ -36,6 +36,8 @@ def delta_conf() -> dict[str, str]:
         "spark.databricks.delta.snapshotPartitions": "1",
         # Listing all files with each commit costs a Spark job. The checksums are still written.
         "spark.databricks.delta.allFilesInCrc.enabled": "false",
+        # An older Delta would refuse to create a table with the property delta.parquet.format.version.
+        "spark.databricks.delta.allowArbitraryProperties.enabled": "true",
         # The warehouse is unused, but Spark creates it, by default in the working directory.
         "spark.sql.warehouse.dir": Path(tempfile.gettempdir()).as_uri(),
     }

@@ -44,7 +44,15 @@ _PROPERTIES = {
     "delta.enableChangeDataFeed": "true",
     # Each append is a commit, and a checkpoint of the Delta log costs more than several appends.
     "delta.checkpointInterval": "100",
+    "delta.parquet.format.version": "2.12.0",
 }
+ENCODINGS = {
+    f"parquet.enable.dictionary#{column.name}": "false"
+    for table in (TABLES["events"], TABLES["deliveries"])
+    for column in table.columns
+    if column.type in ("INT", "BIGINT", "TIMESTAMP")
+}
+"""Session settings with which Parquet 2 stores numbers as differences. Most of them count up, or stay the same."""
 _CONFLICT = "DELTA_CONCURRENT"
 _ALTERED = "DELTA_METADATA_CHANGED"
 _MADE_MEANWHILE = "DELTA_PROTOCOL_CHANGED"

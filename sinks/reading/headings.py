@@ -27,6 +27,7 @@ class Deliveries:
     first: int
     last: int
     count: int
+    has_replica_columns: bool
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -90,7 +91,13 @@ def _of_receipts(domain: str, whole: Heading) -> Heading:
         return replace(bare, error=error.what)
 
     first, last = int(receipts.index.min()), int(receipts.index.max())
-    deliveries = Deliveries(process=(receipts.id, receipts.nonce), first=first, last=last, count=len(receipts))
+    deliveries = Deliveries(
+        process=(receipts.id, receipts.nonce),
+        first=first,
+        last=last,
+        count=len(receipts),
+        has_replica_columns=decode.has_replica_columns(receipts),
+    )
     return replace(bare, row_bytes=decode.receipts_bytes(receipts), deliveries=deliveries)
 
 

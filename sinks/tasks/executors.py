@@ -18,7 +18,7 @@ from totalorder.jobs.spark.worker_errors import SESSION_ERRORS
 from totalorder.sinks.reading.damage import AcceptedDamage
 from totalorder.sinks.reading.events import TaskClient
 from totalorder.sinks.reading.headings import Heading
-from totalorder.sinks.schema import TABLES
+from totalorder.sinks.schema import CONTENT_COLUMNS, REPLICA_COLUMNS, TABLES
 from totalorder.sinks.settings import LineageSettings
 from totalorder.sinks.tables import LineageTables
 from totalorder.sinks.tasks import rows
@@ -57,7 +57,7 @@ class Executors:
     ) -> None:
         self._spark, self._tables, self._damage = spark, tables, damage
         of_job = settings.of_sequencer()
-        self._own, self._has_contents = of_job.own_topics, bool(settings.contents)
+        self._own, self._contents = of_job.own_topics, settings.contents
         self._connect = partial(TaskClient, of_job, settings.contents, damage)
         # Spark never releases an accumulator, so all commits share one.
         self._reports = spark.sparkContext.accumulator(Report(), Reports())
@@ -69,16 +69,20 @@ class Executors:
 
     def append_events(self, plan: Plan[BatchPlace]) -> Report:
         """Appends the events of the plan's batches."""
-        group_rows = _GROUP_ROWS_WITH_CONTENTS if self._has_contents else _GROUP_ROWS
-        return self._append("events", plan, partial(rows.event_rows, self._own), group_rows)
+        unused = [name for name in CONTENT_COLUMNS if name not in self._contents]
+        group_rows = _GROUP_ROWS_WITH_CONTENTS if self._contents else _GROUP_ROWS
+        return self._append("events", unused, plan, partial(rows.event_rows, self._own), group_rows)
 
     def append_deliveries(self, plan: Plan[Heading]) -> Report:
         """Appends the deliveries of the plan's records."""
-        return self._append("deliveries", plan, partial(rows.delivery_rows, self._own, self._damage), _GROUP_ROWS)
+        has_replicas = any(one.deliveries and one.deliveries.has_replica_columns for task in plan.new for one in task)
+        expand = partial(rows.delivery_rows, self._own, self._damage)
+        return self._append("deliveries", () if has_replicas else REPLICA_COLUMNS, plan, expand, _GROUP_ROWS)
 
-    def _append[T](self, name: str, plan: Plan[T], expand: Expand[T], group_rows: int) -> Report:
+    def _append[T](self, name: str, unused: Sequence[str], plan: Plan[T], expand: Expand[T], group_rows: int) -> Report:
         self._reports.value = Report()
-        worker, frames = Worker(name, self._connect, self._reports), []
+        # Rows are compared in all columns.
+        worker, frames = Worker(name, () if plan.compared else unused, self._connect, self._reports), []
         if plan.new:
             frames.append(self._rows(worker, plan.new, expand, are_new=True))
         if plan.compared:
@@ -91,7 +95,7 @@ class Executors:
 
     def _rows[T](self, worker: Worker, tasks: Sequence[Sequence[T]], expand: Expand[T], *, are_new: bool) -> DataFrame:
         run = partial(worker.expanding, tasks, expand, are_new=are_new)
-        return self._spark.range(len(tasks), numPartitions=len(tasks)).mapInArrow(run, _columns(worker.table))
+        return self._spark.range(len(tasks), numPartitions=len(tasks)).mapInArrow(run, worker.schema)
 
     def _stored[T](self, name: str, plan: Plan[T]) -> DataFrame:
         """Returns the stored rows that the plan's rows may repeat."""
@@ -110,8 +114,4 @@ class Executors:
         *equal, last = TABLES[worker.table].key
         blocks = both.withColumn("block", F.expr(f"{last} div {group_rows}")).repartition(self.cores, *equal, "block")
         groups = blocks.groupBy(*equal, "block")
-        return groups.applyInArrow(lambda group: worker.not_stored(group), _columns(worker.table))
-
-
-def _columns(name: str) -> str:
-    return ", ".join(f"`{column.name}` {column.type}" for column in TABLES[name].columns)
+        return groups.applyInArrow(lambda group: worker.not_stored(group), worker.schema)
