@@ -731,6 +731,26 @@ def test_change_feed_time_travel_and_compaction(make_world: MakeWorld, spark: Sp
         list(compact(spark, f"{kafka.settings.root}-none", 0))
 
 
+def test_a_file_has_the_optional_columns_only_if_its_commit_uses_them(make_world, spark):
+    def files(table):
+        return [pq.read_metadata(path) for path in Path(kafka.settings.tables, table).glob("*.parquet")]
+
+    kafka = make_world()
+    kafka.push()
+    kafka.run(spark)
+    bare = kafka.world.deliver("t", "bc")
+    kafka.world.report(replace(bare, replica_of="ledger", digest=bare.g, digest_sum=bare.g + 7))
+    kafka.push()
+    kafka.run(spark)
+
+    assert sorted("digest" in file.schema.names for file in files("deliveries")) == [False, True]
+    labelled = kafka.frame(spark, "deliveries").where("replica_of = 'ledger' AND digest = g AND digest_sum = g + 7")
+    assert labelled.count() == len(bare)
+    (events,) = files("events")
+    assert "payload" not in events.schema.names
+    assert events.row_group(0).column(events.schema.names.index("batch")).encodings == ("DELTA_BINARY_PACKED",)
+
+
 def test_the_executors_build_the_rows_also_with_payloads_and_after_repeated_receipts(
     make_world: MakeWorld, spark: SparkSession, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -22,7 +22,7 @@ from pyspark.sql import SparkSession
 from totalorder.common.interrupts import interrupts_kept, own_interrupt
 from totalorder.config import Settings
 from totalorder.errors import EnvironmentProblem, Error
-from totalorder.jobs.spark import environment, host, pack, pinned, submitted, supplied
+from totalorder.jobs.spark import cores, environment, host, pack, pinned, submitted, supplied
 from totalorder.jobs.spark.log_forwarding import relayed, without_dismissals
 from totalorder.jobs.spark.scratch import Scratch
 from totalorder.jobs.spark.storage import check_location
@@ -128,7 +128,7 @@ def prepare(master: str, spark: Mapping[str, str] = {}, **locations: str) -> Non
 
     Raises:
         EnvironmentProblem: Spark cannot run in this environment.
-        SettingsError: A location or the socket directory cannot work.
+        SettingsError: A location, the parallelism or the socket directory cannot work.
     """
     master = spark.get("spark.master") or given_option("spark.master") or master
     mode, remote = (spark.get(name) or given_option(name) for name in ("spark.api.mode", "spark.remote"))
@@ -138,6 +138,7 @@ def prepare(master: str, spark: Mapping[str, str] = {}, **locations: str) -> Non
         host.check(own_tmpdir="-Djava.io.tmpdir=" in spark.get(_JAVA_OPTIONS, ""))
         environment.prepare(local=is_local(master))
     pack.check_release(given_option(pack.PACKED_FOR))
+    cores.check_parallelism(spark.get(cores.PARALLELISM, given_option(cores.PARALLELISM)))
     host.check_socket_dir(spark.get(host.SOCKET_DIR) or given_option(host.SOCKET_DIR))
     for setting, location in locations.items():
         check_location(setting, location, master)
