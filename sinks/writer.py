@@ -82,8 +82,9 @@ class LineageWriter:
         for cuts in chunking.chunks(found, lambda logged: logged.bytes, chunking.AT_ONCE_BYTES):
             self._check_follow(cuts)
             rows = decode.cut_rows(cuts)
-            if cuts[0].offset < self.marks.cuts_end:  # reread from the preceding key cut
-                rows = unseen("cuts", self._tables.known("cuts", rows), rows)
+            if reread := sum(logged.offset < self.marks.cuts_end for logged in cuts):  # from the preceding key cut
+                old, new = rows.slice(0, reread), rows.slice(reread)
+                rows = pa.concat_tables([unseen("cuts", self._tables.known("cuts", old), old), new])
             self._tables.append("cuts", rows)
             written.cuts += len(rows)
 

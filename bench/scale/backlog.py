@@ -66,8 +66,8 @@ class ScalePlan:
         fill_now(servers, TOPIC, PARTITIONS, self.workload, events)
 
 
-_CUTS = {"paper": 300_000, "single": 1_000_000, "lineage": 250_000}
-"""The sequencer's are the sizes to which its cuts grow in a backlog by default."""
+_CUTS = {"paper": 300_000, "single": 1_000_000, "lineage": 500_000}
+"""The sizes that the jobs' tasks have in a large backlog by default."""
 PLANS = {
     Size.SMOKE: ScalePlan(ks=(1, 4, 8), cuts=dict.fromkeys(_CUTS, 2_000), triggers=1, topics=20, subscribers=5),
     Size.QUICK: ScalePlan(ks=(1, 4, 16), cuts=_CUTS, triggers=1),

@@ -1,6 +1,7 @@
 """Runs the lineage job at each k. Its events are those of `bench lineage`: four topics and one subscriber."""
 
 import sys
+from operator import itemgetter
 from typing import Any
 
 from pyspark.sql import SparkSession
@@ -20,12 +21,12 @@ from totalorder.sinks.settings import LineageSettings
 
 _PARTITIONS, _RATE, _AT_ONCE, _TIMEOUT_S = 8, 400_000, 10_000, 600.0
 _SUBSCRIBER = "audited"
-_WARM_UPS = (1, 2, 2)
+_WARM_UPS = (1, 2)
 """The k of each discarded run."""
 
 
 def measure(plan: ScalePlan) -> list[Run]:
-    """Returns a run for each k. Each appends a new backlog to the same tables, in the same JVM."""
+    """Returns the run with the median serial time for each k. Each appends a new backlog, in the same JVM."""
     progress("Starting a broker, the sequencer and Spark")
     log_only_warnings()
     with Meter() as meter, deployed(_PARTITIONS) as deployment:
@@ -36,13 +37,15 @@ def measure(plan: ScalePlan) -> list[Run]:
         spark = start_delta_session("lineage", SPARK | meter.conf, root=root)
         try:
             runs = []
-            for k in (*_WARM_UPS, *plan.ks):
+            for k in (*_WARM_UPS, *plan.ks * plan.triggers):
                 _deliver(deployment, events := k * plan.cuts["lineage"])
                 runs.append(run := _run(meter, spark, settings, k, events))
-                progress(f"Lineage, k = {k}: work {run['work_s']:.2f} s, span {run['span_s']:.2f} s")
+                progress(f"Lineage, k = {k}: work {run['work_s']:.2f} s, serial {run['serial_s']:.2f} s")
         finally:
             end_session(spark)
-    return runs[len(_WARM_UPS) :]
+
+    by_serial = sorted(runs[len(_WARM_UPS) :], key=itemgetter("serial_s"))
+    return [[run for run in by_serial if run["k"] == k][plan.triggers // 2] for k in plan.ks]
 
 
 def _deliver(deployment: Deployment, events: int) -> None:

@@ -11,8 +11,8 @@ from totalorder.sinks.reading.headings import Heading, Process
 
 MIN_TASK_BYTES = 8_000_000
 """The memory of the rows that are worth a task and a file of their own: about 35,000."""
-TASK_BYTES = 128_000_000
-"""The memory of the rows of a full task. A task builds them in chunks, and writes them to one file."""
+TASK_BYTES = 256_000_000
+"""The memory of the rows of a full task, about 800,000. A task builds them in chunks, and writes them to one file."""
 
 
 @dataclass(frozen=True, kw_only=True)
