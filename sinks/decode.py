@@ -542,7 +542,7 @@ def _outcomes(receipts: Sequence[Receipts]) -> dict[str, pa.Array]:
 
 def has_replica_columns(receipts: Receipts) -> bool:
     """Returns whether a record's rows have any of the columns by which replicas are compared."""
-    return any(getattr(receipts, name) for name in LABELS) or len(receipts.digest) > 0
+    return bool(_replica_columns([receipts]))
 
 
 def _replica_columns(receipts: Sequence[Receipts]) -> dict[str, pa.Array]:

@@ -41,8 +41,9 @@ class Table:
     """A table definition. Rows are clustered by `layout`, and `key` is unique.
 
     `arrival` lists the columns in which duplicates of a row may differ: the offset and time of its Kafka record, and
-    the data that was still readable at that time. All other columns must be equal. Delta keeps file-skipping statistics
-    for `layout`, `key` and `marks`.
+    the data that was still readable at that time. All other columns must be equal.
+
+    Delta keeps file-skipping statistics for `layout`, and for `searched` or else `key`.
 
     `added` lists the last columns, which are nullable and which a table of an earlier release may lack. The lineage job
     adds them when it starts, and queries see them as null until then.
@@ -53,7 +54,7 @@ class Table:
     key: tuple[str, ...]
     layout: tuple[str, ...]
     arrival: tuple[str, ...] = ()
-    marks: tuple[str, ...] = ()
+    searched: tuple[str, ...] = ()
     added: tuple[str, ...] = ()
 
     def to_add(self, found: Collection[str]) -> tuple[Column, ...]:
@@ -69,8 +70,7 @@ class Table:
     def properties(self) -> dict[str, str]:
         """The Delta properties that follow from the definition."""
         # Collect statistics only for file skipping. For all columns, they would cost more than the write itself.
-        named = dict.fromkeys((*self.layout, *self.key, *self.marks))
-        statistics = ",".join(name for name in named if name != "nonce")  # It is random, and texts cost the most.
+        statistics = ",".join(dict.fromkeys((*self.layout, *(self.searched or self.key))))
         return {"delta.dataSkippingStatsColumns": statistics, VERSION_PROPERTY: str(VERSION)}
 
     @property
@@ -104,8 +104,6 @@ _INCARNATION = (
 )
 _BATCH = "Number of the sequencer's batch, counted from 1 at the start of the domain."
 _TOPIC_ID = "Kafka's id for that topic. A recreated topic has a new id."
-CONTENT_COLUMNS = ("payload", "key", "headers")
-"""The columns of `events` that the job fills only on request."""
 REPLICA_COLUMNS = ("replica_of", "code_version", "digest", "digest_sum")
 """The columns of `deliveries` that releases up to 0.10.0 drop from a receipt."""
 _BATCH_TIME = "The batch time, from the sequencer's clock."
@@ -118,7 +116,7 @@ TABLES: Mapping[str, Table] = MappingProxyType(
             layout=("topic", "g"),
             arrival=("event_time", "stamped_time", "read_crc32", "payload", "stamps_offset", "key", "headers"),
             added=("key", "headers"),
-            marks=("batch", "kafka_topic", "partition", "offset"),
+            searched=("batch", "kafka_topic", "partition", "offset"),
             columns=_columns(
                 ("topic", "STRING", "The event's pub/sub topic."),
                 ("kafka_topic", "STRING", "The Kafka topic that holds the event."),
@@ -300,6 +298,7 @@ TABLES: Mapping[str, Table] = MappingProxyType(
             comment="The deliveries that each subscriber reported in its receipts, in its own delivery order.",
             key=("subscriber", "nonce", "delivery_index"),
             layout=("subscriber", "g"),
+            searched=("delivery_index",),
             arrival=("receipt_time", "receipts_partition", "receipts_offset"),
             added=("outcome", "attempts", "error", "inferred", "out_of_order", "before_grant", *REPLICA_COLUMNS),
             columns=_columns(

@@ -17,7 +17,7 @@ _TIMEOUT_S = 3_600.0
 
 
 def measure(plan: ScalePlan, workloads: Sequence[str]) -> dict[str, list[Run]]:
-    """Returns the runs of each workload. All share one JVM, which a discarded run warms up."""
+    """Returns the runs of each workload. All share one JVM, which discarded runs warm up."""
     total = max(plan.events(workload, k) for workload in workloads for k in plan.ks)
     found: dict[str, list[Run]] = {workload: [] for workload in workloads}
     progress("Starting a broker and Spark")
@@ -31,11 +31,14 @@ def measure(plan: ScalePlan, workloads: Sequence[str]) -> dict[str, list[Run]]:
 
         few = min(total, 4 * plan.first_cut)
         warm_up = domain("warm-up", "single", few, max_events_per_batch=max(1_000, few // 100))
+        whole = domain("page-cache", "single", total)
         domains = {(one, k): domain(f"{one}-{k}", one, plan.events(one, k)) for one in workloads for k in plan.ks}
         plan.publish(cluster.servers, total)
 
         progress("Warming up")
         _run(meter, cluster, warm_up, min(4, max(plan.ks)), few)
+        # Reading from a cold page cache can double a task's CPU time, which only the first measured run would pay.
+        _run(meter, cluster, whole, min(4, max(plan.ks)), total)
         for (workload, k), settings in reversed(domains.items()):
             run = _run(meter, cluster, settings, k, plan.events(workload, k))
             progress(

@@ -15,10 +15,11 @@ from pyspark.sql import (
 
 from totalorder.jobs.spark.cores import count_tasks
 from totalorder.jobs.spark.worker_errors import SESSION_ERRORS
+from totalorder.sinks.reading.contents import CONTENTS
 from totalorder.sinks.reading.damage import AcceptedDamage
 from totalorder.sinks.reading.events import TaskClient
 from totalorder.sinks.reading.headings import Heading
-from totalorder.sinks.schema import CONTENT_COLUMNS, REPLICA_COLUMNS, TABLES
+from totalorder.sinks.schema import REPLICA_COLUMNS, TABLES
 from totalorder.sinks.settings import LineageSettings
 from totalorder.sinks.tables import LineageTables
 from totalorder.sinks.tasks import rows
@@ -69,7 +70,7 @@ class Executors:
 
     def append_events(self, plan: Plan[BatchPlace]) -> Report:
         """Appends the events of the plan's batches."""
-        unused = [name for name in CONTENT_COLUMNS if name not in self._contents]
+        unused = [name for name in CONTENTS if name not in self._contents]
         group_rows = _GROUP_ROWS_WITH_CONTENTS if self._contents else _GROUP_ROWS
         return self._append("events", unused, plan, partial(rows.event_rows, self._own), group_rows)
 

@@ -49,6 +49,7 @@ class TriggerSink:
         self._write_partitions = partial(write_partitions, source)
         self._cuts: RDD[ReadCut] | None = None
         self._jobs: Broadcast[bytes] | None = None
+        self._records: RDD[tuple[_Place, Record]] | None = None
         self._job_group = f"totalorder {source.domain} {id(self):x}"
 
     def attach(self, writer: DataStreamWriter) -> None:
@@ -98,13 +99,15 @@ class TriggerSink:
         self._jobs = self._spark.sparkContext.broadcast(bytes(row[JOBS]))
         writers = min(self._stamps_partitions, cuts.getNumPartitions())
         placed = cuts.mapPartitionsWithIndex(partial(_placed_records, self._jobs))
-        ordered = placed.repartitionAndSortWithinPartitions(writers, itemgetter(1))  # by Kafka partition
-        ordered.values().foreachPartition(self._write_partitions)
-        # Dynamic allocation keeps an executor that has shuffle files, which an idle driver would not collect.
-        ordered.cleanShuffleDependencies()
+        self._records = placed.repartitionAndSortWithinPartitions(writers, itemgetter(1))  # by Kafka partition
+        self._records.values().foreachPartition(self._write_partitions)
 
     def _release(self) -> None:
-        cuts, jobs, self._cuts, self._jobs = self._cuts, self._jobs, None, None
+        """Frees what the executors hold. Dynamic allocation keeps them until then, and an idle driver frees nothing."""
+        cuts, jobs, records = self._cuts, self._jobs, self._records
+        self._cuts = self._jobs = self._records = None
+        if records is not None:
+            records.cleanShuffleDependencies()
         if cuts is not None:
             cuts.unpersist()
         if jobs is not None:

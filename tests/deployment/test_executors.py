@@ -143,6 +143,8 @@ def dynamic_allocation(**settings):
 @pytest.mark.timeout(1800)
 def test_the_executors_of_a_backlog_are_released_after_it(domain, folder):
     options = dynamic_allocation(minExecutors=1, executorIdleTimeout="15s")
+    # A garbage collection in the driver would release the executor too.
+    options += ["--spark=spark.driver.memory=3g", f"--spark=spark.driver.extraJavaOptions={SHORT_RUN} -Xms3g -Xmn2g"]
     with Driver(domain, folder, "local-cluster[2,2,1024]", *options) as job:
         domain.pass_events(job)
         while job.count("ExecutorAdded") < 2 or max(line.get("cuts", 1) for line in batches(job)) <= 4:
