@@ -11,8 +11,9 @@ from sqlglot import exp
 def translated(sql: str) -> str:
     """Returns a query in DuckDB's dialect, with the names from `parameter_name`. Raises SqlglotError."""
     tree = sqlglot.parse_one(sql, read="spark")
-    rewrites = (_entries_exploded, _fields_named, _counted_from_one, _percentiles_exact, _parameters_renamed)
-    for rewrite in (_hints_removed, *rewrites):
+    for hint in list(tree.find_all(exp.Hint)):  # They only choose Spark's plan.
+        hint.pop()
+    for rewrite in (_entries_exploded, _fields_named, _counted_from_one, _percentiles_exact, _parameters_renamed):
         tree = tree.transform(rewrite, copy=False)
     # Quote all names, because `at` and `offset` are keywords in DuckDB.
     return tree.sql("duckdb", identify=True, copy=False, unsupported_level=sqlglot.ErrorLevel.RAISE)
@@ -21,11 +22,6 @@ def translated(sql: str) -> str:
 def parameter_name(name: str) -> str:
     """Returns a parameter's name in a translated query. DuckDB ignores case, so `:A` becomes `$_a`."""
     return re.sub("[A-Z_]", lambda letter: f"_{letter[0].lower()}", name)
-
-
-def _hints_removed(node: exp.Expr) -> exp.Expr | None:
-    """Hints only choose Spark's plan."""
-    return None if isinstance(node, exp.Hint) else node
 
 
 def _parameters_renamed(node: exp.Expr) -> exp.Expr:
