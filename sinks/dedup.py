@@ -40,7 +40,7 @@ def unseen_and_contrary(table: str, known: pa.Table, incoming: pa.Table) -> tupl
 
     same = np.ones(len(rows), np.bool_)
     for name in rows.column_names:
-        same &= _same(_flat(rows[name]), _flat(firsts[name])) | is_unknown.get(name, False)
+        same &= _same(rows[name].combine_chunks(), firsts[name].combine_chunks()) | is_unknown.get(name, False)
     return _taken(incoming, indexes[~repeated]), _taken(incoming, indexes[~same])
 
 
@@ -72,21 +72,33 @@ def _taken(incoming: pa.Table, indexes: npt.NDArray[np.int64]) -> pa.Table:
 
 def _same_as_before(column: pa.ChunkedArray) -> npt.NDArray[np.bool_]:
     """Returns whether each value equals the previous one. The result is False for the first."""
-    values = _flat(column)
+    values = column.combine_chunks()
     return np.concatenate([np.zeros(min(1, len(values)), dtype=np.bool_), _same(values[1:], values[:-1])])
 
 
 def _same(these: pa.Array, those: pa.Array) -> npt.NDArray[np.bool_]:
+    """Compares two arrays row by row. Null equals null. Arrow itself compares no nested values."""
+    if pa.types.is_map(these.type):
+        entries = pa.list_(pa.struct([these.type.key_field, these.type.item_field]))
+        return _same_lists(these.cast(entries), those.cast(entries))
+    if pa.types.is_list(these.type):
+        return _same_lists(these, those)
+    if pa.types.is_struct(these.type):
+        fields = map(_same, (these.is_null(), *these.flatten()), (those.is_null(), *those.flatten()))
+        return np.asarray(np.logical_and.reduce(list(fields)), dtype=np.bool_)
+
     both_null = pc.and_(pc.is_null(these), pc.is_null(those))
     same = pc.or_(pc.fill_null(pc.equal(these, those), False), both_null)
     return np.asarray(same.to_numpy(zero_copy_only=False), dtype=np.bool_)
 
 
-def _flat(column: pa.ChunkedArray) -> pa.Array:
-    """Converts lists and maps to strings, which Arrow can compare. This is slow, but duplicates are rare."""
-    if pa.types.is_nested(column.type):
-        return pa.array([None if value is None else repr(value) for value in column.to_pylist()], pa.string())
-    return column.combine_chunks()
+def _same_lists(these: pa.Array, those: pa.Array) -> npt.NDArray[np.bool_]:
+    same = _same(pc.list_value_length(these), pc.list_value_length(those))
+    rows = np.flatnonzero(same)
+    these, those = these.take(rows), those.take(rows)
+    differs = ~_same(these.flatten(), those.flatten())
+    same[rows[pc.list_parent_indices(these).to_numpy()[differs]]] = False
+    return same
 
 
 def _contradiction(table: str, rows: pa.Table, name: str, at: int) -> Contradiction:

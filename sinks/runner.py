@@ -69,7 +69,7 @@ READY = "lineage ready"
 """The log event that reports that the query is running."""
 _REFUSALS_S, _REFUSAL_PAUSE_S = 300.0, 1.0
 """How long the job keeps restarting a query whose login is refused, and the pause before each restart."""
-_POLL_S = 0.05
+_POLL_S = 0.2
 _FEW_EVENTS = 50_000
 """Up to this many events, interpreting the queries takes less time than compiling them."""
 _FORMER_DRIVER_S = 60.0

@@ -37,7 +37,7 @@ def run(request: Request) -> Outcome:
         progress("Timing the ordering layer")
         data["ordering"] = {str(count): ordering.events_per_s(plan, count) for count in ordering.PARTITIONS}
     if "lineage" in parts:
-        data["lineage"] = lineage.measure(plan)
+        data |= lineage.measure(plan)
     if "copy" in parts:
         data["copy"] = lineage_command.run(replace(request, flags={})).data["backlogs"][-1]
     if "audit" in parts:

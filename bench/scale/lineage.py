@@ -25,8 +25,14 @@ _WARM_UPS = (1, 2)
 """The k of each discarded run."""
 
 
-def measure(plan: ScalePlan) -> list[Run]:
-    """Returns the run with the median serial time for each k. Each appends a new backlog, in the same JVM."""
+def measure(plan: ScalePlan) -> dict[str, Any]:
+    """Returns a run for each k, and one at the largest k with a quarter of the events.
+
+    Each appends a new backlog, in the same JVM. Of a run's repeats, the one with the median serial time counts.
+    """
+    cut, most = plan.cuts["lineage"], max(plan.ks)
+    sizes = [*((k, k * cut) for k in plan.ks), (most, most * cut // 4)]
+    runs: dict[tuple[int, int], list[Run]] = {size: [] for size in sizes}
     progress("Starting a broker, the sequencer and Spark")
     log_only_warnings()
     with Meter() as meter, deployed(_PARTITIONS) as deployment:
@@ -36,16 +42,18 @@ def measure(plan: ScalePlan) -> list[Run]:
         settings = LineageSettings(domain=DOMAIN, bootstrap_servers=deployment.servers, tables=root)
         spark = start_delta_session("lineage", SPARK | meter.conf, root=root)
         try:
-            runs = []
-            for k in (*_WARM_UPS, *plan.ks * plan.triggers):
-                _deliver(deployment, events := k * plan.cuts["lineage"])
-                runs.append(run := _run(meter, spark, settings, k, events))
-                progress(f"Lineage, k = {k}: work {run['work_s']:.2f} s, serial {run['serial_s']:.2f} s")
+            for k in _WARM_UPS:
+                _deliver(deployment, k * cut)
+                _run(meter, spark, settings, k, k * cut)
+            for k, events in sizes * plan.triggers:
+                _deliver(deployment, events)
+                runs[k, events].append(run := _run(meter, spark, settings, k, events))
+                progress(f"Lineage, k = {k}, {events:,} events: serial {run['serial_s']:.2f} s")
         finally:
             end_session(spark)
 
-    by_serial = sorted(runs[len(_WARM_UPS) :], key=itemgetter("serial_s"))
-    return [[run for run in by_serial if run["k"] == k][plan.triggers // 2] for k in plan.ks]
+    *whole, quarter = (sorted(repeats, key=itemgetter("serial_s"))[len(repeats) // 2] for repeats in runs.values())
+    return {"lineage": whole, "lineage_quarter": quarter}
 
 
 def _deliver(deployment: Deployment, events: int) -> None:

@@ -51,6 +51,7 @@ def figures(data: Data) -> Iterator[Figure]:
     """Yields the figures of the measured parts."""
     for job in (job for job in JOBS if job in data):
         yield from _job_figures(job, data[job])
+        yield from _serial_figures(job, data[job], data.get(f"{job}_quarter"))
     for partitions, rate in data.get("ordering", {}).items():
         label = f"The ordering layer alone, without Spark, {int(partitions):,} partitions: million events/s"
         yield Figure(label=label, value=rate / 1e6, must=_ORDERING[partitions][0], goal=_ORDERING[partitions][1])
@@ -81,11 +82,18 @@ def _job_figures(job: str, runs: Sequence[Run]) -> Iterator[Figure]:
         yield at(run, "work ÷ span", _gain(run), *((6, 20) if job == "lineage" else (8, 30)))
     for run in divided if job != "lineage" and runs[0]["k"] == 1 else ():
         yield at(run, "CPU per event : that at k = 1", _cpu_us(run) / _cpu_us(runs[0]), 1.25, 1.1, at_most=True)
-    if line := serial_line(runs):
-        yield Figure(label=f"{JOBS[job]}: serial µs per event", value=1e6 * line[0], must=0.1, goal=0.03, at_most=True)
-        yield Figure(label=f"{JOBS[job]}: serial ms per trigger", value=1e3 * line[1])
-    if line := serial_line(list(map(with_all_polling, runs))):
-        yield Figure(label=f"{JOBS[job]}: serial µs per event, with all polling", value=1e6 * line[0])
+
+
+def _serial_figures(job: str, runs: Sequence[Run], quarter: Run | None) -> Iterator[Figure]:
+    """With a smaller run at the largest k, the target applies to the line through those two."""
+    name, pair = JOBS[job], [quarter, runs[-1]] if quarter else runs
+    if line := serial_line(pair):
+        yield Figure(label=f"{name}: serial µs per event", value=1e6 * line[0], must=0.1, goal=0.03, at_most=True)
+        yield Figure(label=f"{name}: serial ms per trigger", value=1e3 * line[1])
+    if line := serial_line(list(map(with_all_polling, pair))):
+        yield Figure(label=f"{name}: serial µs per event, with all polling", value=1e6 * line[0])
+    if quarter and (line := serial_line(runs)):
+        yield Figure(label=f"{name}: serial µs per event, with further tasks", value=1e6 * line[0])
 
 
 def _gain(run: Run) -> float:

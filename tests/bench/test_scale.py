@@ -109,6 +109,19 @@ def test_each_target_applies_at_its_own_k_and_in_its_own_direction(tmp_path):
     assert [path.exists() for path in report.plot(tmp_path / "scale.png", data)] == [True]
 
 
+def test_lineages_serial_line_joins_two_sizes_at_one_k_and_is_also_given_across_k():
+    def run(k, millions, serial_s):
+        return measured(k) | {"events": millions * 1e6, "serial_s": serial_s}
+
+    data = {"lineage": [run(4, 2, 2.0), run(16, 8, 2.9)], "lineage_quarter": run(16, 2, 2.6)}
+
+    rows = {label: rest for label, *rest in report.targets_table(data).rows}
+
+    assert rows["Lineage: serial µs per event"] == ["0.05", "≤ 0.1", "≤ 0.03, missed"]
+    assert rows["Lineage: serial ms per trigger"] == ["2,500", "", ""]
+    assert rows["Lineage: serial µs per event, with further tasks"] == ["0.15", "", ""]
+
+
 def test_the_batches_of_a_trigger_share_its_duration():
     cold, batch = {"events": 1, "trigger_ms": 9_000}, {"events": 100, "trigger_ms": 500, "cuts": 2}
 
