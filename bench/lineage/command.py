@@ -41,15 +41,12 @@ def run(request: Request) -> Outcome:
     backlogs: list[dict[str, Any]] = []
     progress("Starting a broker and the job")
     with deployed(_PARTITIONS) as deployment:
-        job = deployment.start_job()
-        deployment.subscribe(_SUBSCRIBER)
-        deployment.stop(job)
-
+        subscribe(deployment)
         root = deployment.processes.folder / "tables"
         root.mkdir()
         for events in sizes:
             progress(f"Ordering and recording a backlog of {events:,} events")
-            _order(deployment, events)
+            order(deployment, events)
             before = shutil.copytree(root, root.with_name(f"before-{events}"))
             trials = [_trial(deployment, root, before) for _ in range(request.size.pick(smoke=1, quick=1, full=3))]
             medians = {name: median(trial[name] for trial in trials) for name in trials[0]}
@@ -74,7 +71,14 @@ def _trial(deployment: Deployment, root: Path, before: Path) -> dict[str, float]
     return {name: getattr(usage, name) for name in _COLUMNS} | compared
 
 
-def _order(deployment: Deployment, events: int) -> None:
+def subscribe(deployment: Deployment) -> None:
+    """Starts the domain with one subscriber, and stops the sequencer again."""
+    job = deployment.start_job()
+    deployment.subscribe(_SUBSCRIBER)
+    deployment.stop(job)
+
+
+def order(deployment: Deployment, events: int) -> None:
     """Publishes events while the sequencer is stopped, and then runs it until the subscriber has acknowledged them."""
     deployment.publish(events, _RATE)
     job = deployment.start_job()

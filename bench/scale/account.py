@@ -18,8 +18,8 @@ Run = dict[str, Any]
 """The figures of one job at one k, as `account` returns them."""
 _FULL, _LAST_FULL = 0.6, 0.95
 """The share of the largest trigger's events that makes one full. The backlog's last may also lack some tasks."""
-_POLLING = ("Driver's Python", "Source's Python", "JVM: Thread")
-"""The starts of the parts that only poll while tasks run. The last serves Python's calls into the JVM."""
+_POLLING = ("Driver's Python", "Source's Python", "JVM: Thread", "JVM: Spark Context C", "JVM: kafka admin")
+"""The starts of the parts that only poll while tasks run. "JVM: Thread" serves Python's calls into the JVM."""
 
 
 @dataclass(frozen=True, kw_only=True)

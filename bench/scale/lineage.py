@@ -1,15 +1,18 @@
 """Runs the lineage job at each k. Its events are those of `bench lineage`: four topics and one subscriber."""
 
+import shutil
 import sys
+from itertools import pairwise
 from operator import itemgetter
+from pathlib import Path
 from typing import Any
 
 from pyspark.sql import SparkSession
 
-from totalorder import Subscriber
 from totalorder.bench.harness.cluster import log_only_warnings
 from totalorder.bench.harness.deployment import DOMAIN, Deployment, deployed
 from totalorder.bench.harness.outcome import progress
+from totalorder.bench.lineage.command import order, subscribe
 from totalorder.bench.scale.account import Run, Trigger, account
 from totalorder.bench.scale.against import output_of
 from totalorder.bench.scale.backlog import ScalePlan
@@ -19,16 +22,13 @@ from totalorder.sinks.runner import SPARK, Lineage
 from totalorder.sinks.session import end_session, start_delta_session
 from totalorder.sinks.settings import LineageSettings
 
-_PARTITIONS, _RATE, _AT_ONCE, _TIMEOUT_S = 8, 400_000, 10_000, 600.0
-_SUBSCRIBER = "audited"
-_WARM_UPS = (1, 2)
-"""The k of each discarded run."""
+_PARTITIONS, _TIMEOUT_S = 8, 600.0
 
 
 def measure(plan: ScalePlan) -> dict[str, Any]:
     """Returns a run for each k, and one at the largest k with a quarter of the events.
 
-    Each appends a new backlog, in the same JVM. Of a run's repeats, the one with the median serial time counts.
+    All record the end of one backlog, in one JVM. Of a run's repeats, the one with the median serial time counts.
     """
     cut, most = plan.cuts["lineage"], max(plan.ks)
     sizes = [*((k, k * cut) for k in plan.ks), (most, most * cut // 4)]
@@ -36,18 +36,20 @@ def measure(plan: ScalePlan) -> dict[str, Any]:
     progress("Starting a broker, the sequencer and Spark")
     log_only_warnings()
     with Meter() as meter, deployed(_PARTITIONS) as deployment:
-        deployment.start_job()
-        deployment.subscribe(_SUBSCRIBER)
-        root = str(deployment.processes.folder / "tables")
-        settings = LineageSettings(domain=DOMAIN, bootstrap_servers=deployment.servers, tables=root)
-        spark = start_delta_session("lineage", SPARK | meter.conf, root=root)
+        subscribe(deployment)
+        folder = deployment.processes.folder
+        spark = start_delta_session("lineage", SPARK | meter.conf, root=str(folder))
         try:
-            for k in _WARM_UPS:
-                _deliver(deployment, k * cut)
-                _run(meter, spark, settings, k, k * cut)
-            for k, events in sizes * plan.triggers:
-                _deliver(deployment, events)
-                runs[k, events].append(run := _run(meter, spark, settings, k, events))
+            # Recording the backlog in parts warms the JVM, and leaves copies of the tables that lack each size's events.
+            lacking = sorted({events for _, events in sizes}, reverse=True)
+            for before, after in pairwise([lacking[0] + cut, *lacking, 0]):
+                order(deployment, before - after)
+                _run(meter, spark, deployment, folder / "tables", 2, before - after)
+                shutil.copytree(folder / "tables", folder / f"lacking-{after}")
+
+            for number, (k, events) in enumerate(sizes * plan.triggers):
+                root = shutil.copytree(folder / f"lacking-{events}", folder / f"run-{number}")
+                runs[k, events].append(run := _run(meter, spark, deployment, root, k, events))
                 progress(f"Lineage, k = {k}, {events:,} events: serial {run['serial_s']:.2f} s")
         finally:
             end_session(spark)
@@ -56,19 +58,8 @@ def measure(plan: ScalePlan) -> dict[str, Any]:
     return {"lineage": whole, "lineage_quarter": quarter}
 
 
-def _deliver(deployment: Deployment, events: int) -> None:
-    """Publishes events, and acknowledges them so that they have receipts."""
-    deployment.publish(events, _RATE)
-    where: dict[str, Any] = {"domain": DOMAIN, "bootstrap_servers": deployment.servers}
-    with Subscriber(deployment.topics, id=_SUBSCRIBER, start_timeout_s=_TIMEOUT_S, **where) as subscriber:
-        while events > 0:
-            if not (batch := subscriber.poll_batch(_AT_ONCE, _TIMEOUT_S)):
-                raise Error(f"Delivery has stalled with {events:,} events left")
-            events -= len(batch)
-            subscriber.ack(batch)
-
-
-def _run(meter: Meter, spark: SparkSession, settings: LineageSettings, k: int, events: int) -> Run:
+def _run(meter: Meter, spark: SparkSession, deployment: Deployment, root: Path, k: int, events: int) -> Run:
+    settings = LineageSettings(domain=DOMAIN, bootstrap_servers=deployment.servers, tables=str(root))
     with meter.recording(spark, k) as recording, Lineage(settings, until_caught_up=True, spark=spark) as lineage:
         if not lineage.wait(_TIMEOUT_S * k) or not lineage.written.events == lineage.written.deliveries == events:
             raise Error(f"The lineage job has not recorded {events:,} events: {lineage.written}")
@@ -82,10 +73,8 @@ def largest_audit_share(events: int, k: int) -> float:
     """Returns the largest share of the rows in any audit's task, with one topic and one subscriber."""
     progress(f"Recording and auditing {events:,} events")
     with deployed(1) as deployment:
-        job = deployment.start_job()
-        deployment.subscribe(_SUBSCRIBER)
-        _deliver(deployment, events)
-        deployment.stop(job)
+        subscribe(deployment)
+        order(deployment, events)
 
         root = str(deployment.processes.folder / "tables")
         lineage = deployment.launch("lineage", "--tables", root, "--until-caught-up")
