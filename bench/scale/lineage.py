@@ -40,7 +40,7 @@ def measure(plan: ScalePlan) -> dict[str, Any]:
         folder = deployment.processes.folder
         spark = start_delta_session("lineage", SPARK | meter.conf, root=str(folder))
         try:
-            # Recording the backlog in parts warms the JVM, and leaves copies of the tables that lack each size's events.
+            # Recording the backlog in parts warms the JVM, and leaves tables that lack each size's events.
             lacking = sorted({events for _, events in sizes}, reverse=True)
             for before, after in pairwise([lacking[0] + cut, *lacking, 0]):
                 order(deployment, before - after)
